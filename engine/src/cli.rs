@@ -217,10 +217,10 @@ pub(crate) struct Cluster {
 pub(crate) struct Data {
     #[command(flatten)]
     cluster: Cluster,
-    /// The namespace of the keys, from 0 to 255. Redis and HTTP clients reach 0 to 15.
+    /// The namespace of the keys, from 0 to 255. With --one-shard, the Redis database, from 0 to 15.
     #[arg(long, default_value_t = 0)]
     namespace: u8,
-    /// Use the one-shard database with the number --namespace: that of Redis clients on the one-shard port.
+    /// Use the keys of Redis clients: the Redis database with the number --namespace.
     #[arg(long)]
     one_shard: bool,
     /// The output format.

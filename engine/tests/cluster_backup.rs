@@ -226,6 +226,8 @@ fn keys_return_after_flushall_while_the_cluster_serves() {
     let get = |code: i32, options: &str| operator.run(code, &format!("backup get URL --key key {options}"));
     get(1, "user:2").has("had no such key");
     get(1, "--until before user:2 --namespace 1").has("had no such key");
+    get(1, "--until before user:2 --one-shard").has("has this key in the backup; leave out --one-shard");
+    assert!(!get(1, "user:2 --one-shard").all().contains("hint"));
     get(0, "--until before --all --dry-run").has("4 keys as of");
     get(1, "--until before --prefix user:").has("would be overwritten: \"user:1\"");
     assert_eq!(read(address, "DBSIZE"), [Value::Integer(1)]);

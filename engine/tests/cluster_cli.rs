@@ -33,20 +33,29 @@ fn a_key_in_the_other_key_space_gets_a_hint() {
     let hint = |arguments: &[&str]| ringkv(&cluster, arguments).error;
     assert_eq!([hint(&["get", "color"]), hint(&["scan"])], ["", ""]);
     expect(&cluster, &["set", "color", "red", "--one-shard"], 0, "OK\n");
-    for arguments in [&["get", "color"][..], &["del", "color"], &["scan"]] {
+    for arguments in [&["get", "color"][..], &["del", "color"], &["scan"], &["del", "col", "--prefix"]] {
         assert!(hint(arguments).contains("add --one-shard"), "{arguments:?}");
     }
-    let mut http = Http::connect(cluster.node(1).http, Duration::from_secs(20));
-    for (target, has_hint) in
-        [("/v1/kv/color", true), ("/v1/scan", true), ("/get?key=a&one_shard=true", false)]
-    {
-        assert_eq!(
-            String::from_utf8_lossy(&http.get(target).body).contains("one_shard=true"),
-            has_hint,
-            "{target}"
-        );
-    }
+    assert_eq!([hint(&["get", "other"]), hint(&["scan", "other"])], ["", ""]);
     expect(&cluster, &["set", "a\u{202e}", "v"], 0, "OK\n");
+    assert!(hint(&["scan", "a", "--one-shard"]).contains("leave out --one-shard"));
+    let mut http = Http::connect(cluster.node(1).http, Duration::from_secs(20));
+    let mut body = |target: &str| String::from_utf8_lossy(&http.get(target).body).into_owned();
+    for (target, hint) in [
+        ("/v1/kv/color", "add one_shard=true"),
+        ("/v1/scan?prefix=c", "add one_shard=true"),
+        ("/get?key=a%E2%80%AE&one_shard=true", "leave out one_shard"),
+        ("/v1/scan?prefix=a&one_shard=true", "leave out one_shard"),
+    ] {
+        // A busy node gives no hint.
+        until(target, Duration::from_secs(20), || {
+            let body = body(target);
+            if body.contains(hint) { Ok(()) } else { Err(body) }
+        });
+    }
+    for target in ["/v1/kv/other", "/v1/scan?prefix=other", "/get?key=a&one_shard=true"] {
+        assert!(!body(target).contains("one_shard"), "{target}");
+    }
     assert!(hint(&["get", "a\u{202e}", "--one-shard"]).contains("leave out --one-shard"));
     for line in ["scan", "scan --output json", "get a\u{202e} --output json", "del a\u{202e} --output json"] {
         let said = ringkv(&cluster, &line.split(' ').collect::<Vec<_>>());
@@ -300,7 +309,7 @@ fn dry_run_checks_and_describes_a_file_without_a_cluster() {
     let whole = dry_run(&["--rdb"], snapshot);
     assert!(whole.code == Some(1) && whole.error.contains("database 17"), "{}", whole.error);
     let selected = dry_run(&["--rdb", "--from-namespace", "0"], snapshot);
-    let expected = "time: 1970-01-01 00:01:00 UTC\ncluster: unknown\none-shard database 0: 1 keys\n\
+    let expected = "time: 1970-01-01 00:01:00 UTC\ncluster: unknown\nRedis database 0: 1 keys\n\
                     the file is intact: 1 keys to load, 1 key not selected\n";
     assert_eq!((selected.code, selected.out.as_str()), (Some(0), expected), "{}", selected.error);
 }

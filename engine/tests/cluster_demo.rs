@@ -60,7 +60,7 @@ impl Running {
     #[track_caller]
     fn nodes(&mut self) -> Vec<u32> {
         let said = self.wait_for("Press Ctrl-C");
-        let rows = said.lines().filter(|line| line.matches("127.0.0.1:").count() == 4);
+        let rows = said.lines().filter(|line| line.matches("127.0.0.1:").count() == 3);
         rows.map(|row| row.split(' ').next_back().and_then(|pid| pid.parse().ok()).expect(row)).collect()
     }
 
@@ -126,8 +126,11 @@ fn demo_serves_its_printed_commands() {
     let said = demo.said().replace("--seconds 5", "--seconds 1 --warmup 0 --rate 200");
     let commands: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("    ")).collect();
     let [set, get, redis, curl, status, bench, kill] = commands[..] else { panic!("{said}") };
-    let url = said.split_whitespace().find(|word| word.starts_with("redis://")).expect("a one-shard port");
+    let url = said.split_whitespace().find(|word| word.starts_with("redis://")).expect("a Redis URL");
+    let url = url.trim_end_matches(',');
+    assert_eq!(said.matches("redis://").count(), said.matches(url).count(), "{said}");
     assert_eq!(home.run(&format!("redis-cli -u {url} msetnx a 1 b 2")), "1");
+    until("the URL in the status", SOON, || home.try_run(&format!("{status} | grep -F {url}")));
     assert!(said.contains("separate keys"), "{said}");
     let megabytes = home.run("du -sm tmp | cut -f1").parse::<u32>().expect("a number");
     assert!(megabytes <= 4 * 180, "the demo takes {megabytes} MiB, more than it requires to be free");
@@ -208,8 +211,10 @@ fn demo_explains_an_unfit_host() {
         .fails_with("seccomp");
     let error = home.try_run(&format!("ulimit -l 256; TMPDIR=tmp timeout 20 ringkv {arguments}"));
     assert!(error.as_ref().is_err_and(|error| error.contains("need 1536 KiB")), "{error:?}");
-    let _taken = TcpListener::bind(("127.0.0.1", 8083 + offset)).expect("it was free");
-    Running::start(&home, &arguments).fails_with(&format!("listens on 127.0.0.1:{}", 8083 + offset));
+    for port in [8083 + offset, 62791 + offset] {
+        let _taken = TcpListener::bind(("127.0.0.1", port)).expect("it was free");
+        Running::start(&home, &arguments).fails_with(&format!("listens on 127.0.0.1:{port}"));
+    }
     assert_eq!(entries(&home.path("tmp")), 0);
 }
 
@@ -220,6 +225,8 @@ fn serve_data_keeps_keys_and_edits() {
     let mut node = Running::start(&home, &format!("serve --data store {own} --shards 2 --cores 1 --no-pin"));
     assert!(node.wait_for("the node is serving").contains("as nodes join"));
     node.wait_for("node.pin is false");
+    let said = node.wait_for("is for HTTP");
+    assert!(said.contains(":62791 is for Redis") && said.matches("redis://").count() == 1, "{said}");
     home.run("ringkv set key value --endpoints 10.0.0.1:7051");
     node.stop(libc::SIGTERM);
     let serves_the_key = |arguments: &str| {

@@ -168,7 +168,7 @@ fn all_types_and_scripts_survive_a_dump_and_an_interrupted_load() {
     let calls = ["FCALL answer 0".to_owned(), format!("EVALSHA {} 0", String::from_utf8_lossy(sha))];
     assert_eq!(run(&mut databases[1], calls), [Value::Integer(42), Value::Integer(7)]);
 
-    has(&ringkv(&target, 2, &["load", text(&one), "--namespace", "16"]), "there is no one-shard database 16");
+    has(&ringkv(&target, 2, &["load", text(&one), "--namespace", "16"]), "there is no Redis database 16");
     has(&ringkv(&target, 0, &["load", text(&one), "--sharded"]), "13 keys loaded");
     assert_contents(&mut Redis::when_serving(target.node(1).resp, 9), &expected[2]);
     has(&ringkv(&target, 3, &["load", "--rdb", text(&one)]), "without --rdb");
@@ -458,7 +458,7 @@ fn load_merges_databases_only_with_consent() {
     run(&mut sharded, ["SET k dumped"]);
     has(&ringkv(&cluster, 0, &["dump", dump]), "2 keys dumped");
     run(&mut sharded, ["SET k later"]);
-    has(&ringkv(&cluster, 2, &["load", dump, "--namespace", "20"]), "there is no one-shard database 20");
+    has(&ringkv(&cluster, 2, &["load", dump, "--namespace", "20"]), "there is no Redis database 20");
     assert_eq!(ringkv(&cluster, 0, &["scan", "--namespace", "20"]), "");
     for option in ["--sharded", "--one-shard"] {
         has(&ringkv(&cluster, 1, &["load", dump, option]), "would both go into");

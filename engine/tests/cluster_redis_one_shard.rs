@@ -175,5 +175,7 @@ fn node_starts_while_its_one_shard_port_is_in_use() {
         panic!("two slots")
     };
     assert!(!error.contains(&cluster.node(1).resp_one_shard.port().to_string()), "{error}");
-    assert_eq!(cluster.node(1).wait_to_say("starts without its one-shard Redis port", 1), 1);
+    assert_eq!(cluster.node(1).wait_to_say("starts without its Redis port", 1), 1);
+    cluster.node(1).wait_to_say("is for HTTP", 1);
+    assert_eq!(cluster.node(1).says("redis://"), 0, "the address is that of the other process");
 }

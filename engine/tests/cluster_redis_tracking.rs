@@ -151,7 +151,7 @@ fn idle_connections_are_closed_unless_they_wait() {
 fn wrong_port_shows_in_the_log_and_the_status() {
     let cluster = start(1);
     let node = cluster.node(1);
-    node.wait_to_say(&format!("redis://{} is for Redis applications with scripts", node.resp_one_shard), 1);
+    node.wait_to_say(&format!("redis://{} is for Redis clients", node.resp_one_shard), 1);
     tracking(node.resp, "").ask_all(&["RENAME a b"; 3]);
     node.wait_to_say("keep failing with CROSSSLOT", 1);
     let said = cluster.try_run("status").out;

@@ -59,7 +59,7 @@ fn the_commands_of_the_documentation_work() {
         documented("python")[0],
         root = repository().display()
     );
-    assert_eq!(cluster.run(&python), "b'hello'\nb'hello'");
+    assert_eq!(cluster.run(&python), "b'hello'");
     let scrape = "curl -fsS --cacert shop/ca.pem -u prometheus:$(cat prometheus.password) https://10.0.0.2:8081/metrics";
     assert!(cluster.run(scrape).contains("ringkv_certificate_expiry_timestamp_seconds{of=\"node\"}"));
     assert!(cluster.run(certificate).ends_with("hello\nreports\nhello"));
@@ -68,7 +68,9 @@ fn the_commands_of_the_documentation_work() {
     assert!(status.contains("--can monitor") && !status.contains("down"), "{status}");
     cluster.run(change_users);
     let get = |file| {
-        cluster.try_run(&format!("RINGKV_USER=app RINGKV_PASSWORD=$(cat {file}) ringkv get app:greeting"))
+        cluster.try_run(&format!(
+            "RINGKV_USER=app RINGKV_PASSWORD=$(cat {file}) ringkv get app:greeting --one-shard"
+        ))
     };
     assert_eq!(get("app.password.new").as_deref(), Ok("hello"));
     assert!(get("app.password").unwrap_err().contains("wrong user name or password"));

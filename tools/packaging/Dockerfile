@@ -23,7 +23,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates
 COPY --from=build /staged/ /usr/local/
 USER 10001:10001
 VOLUME /var/lib/ringkv
-# The binary protocol, the other nodes, HTTP, Redis with one-shard databases, Redis, and Redis Cluster.
+# The binary protocol, the other nodes, HTTP, Redis, and the two ports for Redis clients of the namespaces.
 EXPOSE 7051 7061 8081 62791 63791 64791
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["curl", "-fsS", "http://127.0.0.1:8081/ready"]
 ENTRYPOINT ["ringkv"]

@@ -1,6 +1,7 @@
 # Three nodes on one machine, without a login; see docs/install.md.
 #   docker compose -f tools/packaging/compose.yaml run --build --rm ringkv-1 found --data /var/lib/ringkv    # only once
 #   docker compose -f tools/packaging/compose.yaml up --build --wait
+# Redis clients connect to redis://127.0.0.1:62791.
 name: ringkv
 
 x-node: &node

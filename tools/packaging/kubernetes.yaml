@@ -19,7 +19,7 @@ spec:
     - { name: peer, port: 7061 }
     - { name: http, port: 8081 }
 ---
-# The address for clients: it leads to nodes that are ready.
+# The address for clients: it leads to nodes that are ready. Redis clients connect to redis://ringkv:62791.
 apiVersion: v1
 kind: Service
 metadata:
@@ -30,10 +30,11 @@ spec:
   selector: *labels
   ports:
     - { name: binary, port: 7051 }
-    - { name: redis, port: 63791 }
-    - { name: redis-cluster, port: 64791 }
     - { name: redis-one-shard, port: 62791 }
     - { name: http, port: 8081 }
+    # These two serve the namespaces; see docs/redis-namespaces.md.
+    - { name: redis, port: 63791 }
+    - { name: redis-cluster, port: 64791 }
 ---
 apiVersion: apps/v1
 kind: StatefulSet

@@ -89,7 +89,7 @@ class Examples(unittest.TestCase):
         for attempt in itertools.count():
             process = self.shell(command, subprocess.PIPE)
             output = process.communicate()[0]
-            if process.returncode == int("down:" in expected) and self.shows(output, expected):
+            if process.returncode == int("down:" in expected or "hint:" in expected) and self.shows(output, expected):
                 return
             self.assertTrue(command.startswith("ringkv status"), f"exit code {process.returncode}:\n{output}")
             self.pause(attempt, output)

@@ -230,7 +230,7 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     let guard = Arc::new(Guard::new(config.security.protection()));
     credentials::watch(&config, guard.clone()).map_err(|error| start_failed("a thread", &error))?;
     let step = waits.begin("the addresses of [listen]".to_owned(), "the name server");
-    let (listeners, ports) = ports::bind_all(&config, &data)?;
+    let (config, listeners, ports) = ports::bind_all(config, &data)?;
     drop(step);
     let meshes = Mesh::all(config.cores());
     let (state, cores) = (meshes[0].node.clone(), meshes[0].all_cores());

@@ -1,4 +1,4 @@
-//! Databases, and Redis commands on them. Only commands reach collections and the one-shard databases.
+//! Databases, and Redis commands on them. Only commands reach collections and the Redis databases.
 
 use std::time::{Duration, Instant};
 
@@ -7,10 +7,13 @@ use std::fmt;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 pub use engine_node::machine::directive::Space;
+use net::keys::Range;
+use net::keys::list::List;
 use net::protocol::{
     Access, NAMESPACES, Program, ProgramCommand, ReadConsistency, Watched, WriteConsistency,
 };
 use net::resp::{self, Value};
+use net::transport::keys::Lister;
 
 use super::{Client, Usage, executor};
 
@@ -106,35 +109,42 @@ impl Database {
         }
     }
 
-    /// Prints a hint if the other database with this number has the key. Without a key, only a one-shard database is
-    /// examined, for any key. The questions need no other permission than `get` and `scan` do.
-    pub(super) async fn point_to_twin(
+    /// Returns the database of the other kind with this number.
+    pub(super) fn twin(self) -> Option<Database> {
+        let space = if self.space == Space::Sharded { Space::OneShard } else { Space::Sharded };
+        (self.namespace < NAMESPACES).then_some(Database { space, ..self })
+    }
+
+    /// Says that this database, and not its twin, has `what`.
+    pub(super) fn print_hint(self, what: &str) {
+        let Some(asked) = self.twin() else { return };
+        let verb = if self.space == Space::OneShard { "add" } else { "leave out" };
+        eprintln!("ringkv: hint: {self} is separate from {asked}, and has {what}; {verb} --one-shard");
+    }
+
+    /// Prints a hint if the twin has the key. The question needs no other permission than `get` does.
+    pub(super) async fn point_to_twin(self, client: &Client, key: &Bytes, consistency: ReadConsistency) {
+        let Some(twin) = self.twin() else { return };
+        let asked = twin.run(client, key, [command("GET", [key.clone()])], Access::Read(consistency));
+        match executor::within(HINT_WAIT_MAX, asked).await {
+            Some(Ok([Value::Bulk(_)])) => twin.print_hint("this key"),
+            Some(Err(error)) if is_wrong_type(&error) => twin.print_hint("this key"),
+            _ => {}
+        }
+    }
+
+    /// Prints a hint if the twin has keys in the range. The question needs no other permission than `scan` does.
+    pub(super) async fn point_to_twin_range(
         self,
         client: &Client,
-        key: Option<&Bytes>,
+        range: Range,
         consistency: ReadConsistency,
     ) {
-        let (space, advice) = match self.space {
-            Space::Sharded => (Space::OneShard, "add --one-shard for the keys of the one-shard Redis port"),
-            _ => (Space::Sharded, "leave out --one-shard"),
-        };
-        let (twin, access) = (Database { space, ..self }, Access::Read(consistency));
-        let question = match key {
-            _ if self.namespace >= NAMESPACES => return,
-            Some(key) => command("GET", [key.clone()]),
-            None if space == Space::OneShard => command("SCAN", ["0".into(), "COUNT".into(), "1".into()]),
-            None => return,
-        };
-        let asked = twin.run(client, key.map_or(&[][..], |key| key), [question], access);
-        let has_it = match executor::within(HINT_WAIT_MAX, asked).await {
-            Some(Ok([Value::Bulk(_)])) => true,
-            Some(Ok([Value::Array(page)])) => page != [Value::bulk("0"), Value::Array(Vec::new())],
-            Some(Err(error)) => is_wrong_type(&error),
-            _ => false,
-        };
-        if has_it {
-            let what = if key.is_some() { "this key" } else { "keys" };
-            eprintln!("ringkv: hint: {twin} is separate from {self}, and has {what}; {advice}");
+        let Some(twin) = self.twin() else { return };
+        let one = List { limit: 1, ..List::of(range) };
+        let mut lister = Lister::new(client.clone(), twin.keys(), one, None, consistency);
+        if let Some(Ok(Some(_))) = executor::within(HINT_WAIT_MAX, lister.peek()).await {
+            twin.print_hint("such keys");
         }
     }
 }
@@ -143,7 +153,7 @@ impl fmt::Display for Database {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.space {
             Space::Sharded => write!(f, "namespace {}", self.namespace),
-            Space::OneShard => write!(f, "one-shard database {}", self.namespace),
+            Space::OneShard => write!(f, "Redis database {}", self.namespace),
             Space::Library => f.write_str("the stored scripts"),
         }
     }

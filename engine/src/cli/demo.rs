@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use engine_node::config::{Address, Config};
+use engine_node::config::Config;
 use engine_node::data_dir::map_file;
 use engine_node::host::signals::{self, Blocked};
 use engine_node::host::{self, examine, files};
@@ -52,8 +52,7 @@ pub struct Demo {
     #[arg(long, value_name = "DIR", value_parser = super::path())]
     data: Option<PathBuf>,
     /// Add this number, up to 736, to all ports. Node I has the ports 7050+I (ringkv and the client libraries), 7060+I
-    /// (other nodes), 62790+I (Redis with one-shard databases), 63790+I (Redis),
-    /// 64790+I (Redis Cluster) and 8080+I (HTTP).
+    /// (other nodes), 62790+I (Redis), 8080+I (HTTP), and 63790+I and 64790+I (Redis clients of the namespaces).
     #[arg(long, env = "RINGKV_PORT_OFFSET", value_name = "N", default_value_t = 0)]
     #[arg(value_parser = clap::value_parser!(u16).range(..=736))]
     port_offset: u16,
@@ -73,8 +72,7 @@ impl Demo {
         let listed: Vec<Node> =
             (1..=count).map(|id| Node::local(id.into(), PORT - 1 + self.port_offset + id)).collect();
         wait_for_ports(&listed)?;
-        let mut configs = configure(directory.path(), &listed)?;
-        configs.iter_mut().for_each(check_one_shard_port);
+        let configs = configure(directory.path(), &listed)?;
         say(&format!("Starting {} node(s) in {} ...", configs.len(), directory.path().display()));
         let has_other_cluster = guide::has_other_cluster();
         let profile = DemoProfile::install(PORT + self.port_offset, &configs)
@@ -188,19 +186,6 @@ fn wait_for_ports(listed: &[Node]) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Points out that the one-shard port of a node is in use, and hides it from the guide. The node starts without it.
-fn check_one_shard_port(config: &mut Config) {
-    let is_used = |address: &mut Address| {
-        TcpListener::bind(address.to_string()).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-    };
-    if let Some(address) = config.listen.resp_one_shard.take_if(is_used) {
-        say(&format!(
-            "Another process listens on {address}, so node {} has no one-shard port.",
-            config.node.id
-        ));
-    }
 }
 
 /// Prints a line. A failed write is ignored, because the demo must still clean up after its terminal has closed.

@@ -51,11 +51,11 @@ pub struct Dump {
     /// The file to write, with mode 600. Standard output if it is not given, or `-`.
     #[arg(value_parser = super::path())]
     file: Option<PathBuf>,
-    /// Dump only this namespace, from 0 to 255. Default: all namespaces, all one-shard databases, and the stored scripts and
+    /// Dump only this namespace, from 0 to 255. Default: all namespaces, all Redis databases, and the stored scripts and
     /// functions.
     #[arg(long)]
     namespace: Option<u8>,
-    /// Dump only the one-shard databases, scripts and functions. With --namespace: only that one-shard database.
+    /// Dump only the Redis databases, scripts and functions. With --namespace: only that Redis database.
     #[arg(long)]
     one_shard: bool,
     /// Dump all databases, which is the default.
@@ -126,7 +126,7 @@ impl Dump {
         let destination = sink.finish()?;
         let part = match namespace {
             Some(_) => Some(first.to_string()),
-            None => one_shard.then(|| "the one-shard databases".to_owned()),
+            None => one_shard.then(|| "the Redis databases".to_owned()),
         };
         if part.is_none() {
             summary.users_left_out = Some(may_have_users(&client).await);

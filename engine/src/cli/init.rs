@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use engine_node::config::{Address, Config};
+use engine_node::frontends::url;
 use engine_node::width::usize_of;
 
 use super::files::Place;
@@ -73,7 +74,8 @@ impl Init {
         file.write_all(text.as_bytes()).with_context(|| format!("cannot write {path}"))?;
         print!(
             "wrote {path}; check its settings, run `ringkv doctor --config {path}`, then `ringkv serve --config {path}`\n\
-             To found a new cluster, also run `ringkv found --config {path}` once, for one of its nodes.\n{report}{}{}",
+             To found a new cluster, also run `ringkv found --config {path}` once, for one of its nodes.\n{}{report}{}{}",
+            redis_advice(&base, false),
             self.other_nodes(&base),
             replica_advice(&base)
         );
@@ -135,6 +137,20 @@ impl Init {
             config.cluster.nodes.len(),
             others.join(", ")
         )
+    }
+}
+
+/// Says where Redis clients connect to a node. `has_tls` tells whether it will get certificates.
+fn redis_advice(config: &Config, has_tls: bool) -> String {
+    match url::of_redis(config) {
+        Some(url) if has_tls => {
+            format!("Redis clients connect to {}\n", url.replacen("redis:", "rediss:", 1))
+        }
+        Some(url) => format!("Redis clients connect to {url}\n"),
+        None => format!(
+            "Node {} has no Redis port, because another node of its host has that port; set listen.resp_one_shard.\n",
+            config.node.id
+        ),
     }
 }
 
@@ -214,6 +230,14 @@ mod tests {
             made.listen.resp_one_shard.as_ref().map(Address::port)
         };
         assert_eq!((port("2=10.0.0.1"), port("2=10.0.0.2")), (None, Some(62791)));
+    }
+
+    #[test]
+    fn advice_has_the_redis_url() {
+        let bound = config(&["--node", "1=kv1:7000", "--bind", "0.0.0.0"]);
+        assert_eq!(redis_advice(&bound, true), "Redis clients connect to rediss://kv1:62740\n");
+        let closed = config(&["--id", "2", "--node", "1=kv1:6051", "--node", "2=kv1"]);
+        assert!(redis_advice(&closed, false).contains("set listen.resp_one_shard"));
     }
 
     #[test]

@@ -57,7 +57,7 @@ impl Get {
         })?;
         let found = value.is_some();
         if !found {
-            database.point_to_twin(&client, Some(&key), level.into()).await;
+            database.point_to_twin(&client, &key, level.into()).await;
         }
         let mut out = BufWriter::new(Stdout);
         if output == Output::Json {
@@ -178,7 +178,7 @@ impl Del {
             };
             // Only the first missing key gets a hint, which costs a request.
             if existed == Some(false) && !std::mem::replace(&mut missing, true) {
-                database.point_to_twin(&client, Some(&key), ReadLevel::Linearizable.into()).await;
+                database.point_to_twin(&client, &key, ReadLevel::Linearizable.into()).await;
             }
             match (output, existed) {
                 (Output::Text, Some(true)) => println!("deleted"),
@@ -208,10 +208,12 @@ async fn delete_prefixes(
     let mut deleted = 0;
     for prefix in prefixes {
         let (range, before) = (net::keys::Range::of_prefix(prefix.clone()), deleted);
-        let done = net::transport::keys::delete(client.clone(), database.keys(), range, &mut deleted).await;
+        let done =
+            net::transport::keys::delete(client.clone(), database.keys(), range.clone(), &mut deleted).await;
         done.with_context(|| format!("deleted {deleted} keys, and others may be left"))?;
         if deleted == before {
             super::scan::warn_of_pattern(&prefix, "");
+            database.point_to_twin_range(&client, range, ReadLevel::Linearizable.into()).await;
         }
     }
     output.show(&json!({"deleted": deleted}), || {

@@ -56,11 +56,12 @@ impl Scan {
             Err(Usage("--from lies after --to; exchange them".to_owned()))?;
         }
         let (output, database, limit) = (data.output, data.database()?, limit.unwrap_or(u64::MAX));
+        let range = Range::of_prefix(prefix.clone()).within(Range { from, to });
         let first = List {
             limit: u32::try_from(limit).unwrap_or(u32::MAX).clamp(1, PAGE_ITEMS),
             is_sorted: sorted,
             has_values: values,
-            ..List::of(Range::of_prefix(prefix.clone()).within(Range { from, to }))
+            ..List::of(range.clone())
         };
         let client = data.connect().await?;
         let mut lister = Lister::new(client.clone(), database.keys(), first, None, consistency.into());
@@ -87,7 +88,7 @@ impl Scan {
         }
         // A person may miss a key among others, but the log of a script needs no hint after a result.
         if count < limit && (count == 0 || std::io::stdout().is_terminal()) {
-            database.point_to_twin(&client, None, consistency.into()).await;
+            database.point_to_twin_range(&client, range, consistency.into()).await;
         }
         for key in &lost {
             let key = text::printable(key);

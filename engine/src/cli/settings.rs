@@ -19,8 +19,8 @@ pub const INVALID: &str = "the given values do not form a valid configuration";
 #[derive(Clone, Debug, Default, Args)]
 pub struct Settings {
     /// A node of the cluster; repeat this option for every node. PORT is the port of the binary protocol (default
-    /// 7051, at most 7795). The other ports are derived from it: peers PORT + 10, Redis + 56740, Redis Cluster + 57740,
-    /// one-shard Redis + 55740, HTTP + 1030. Default of `init`: three nodes on 127.0.0.1. Default of `serve`: one.
+    /// 7051, at most 7795). The other ports are derived from it: peers PORT + 10, Redis + 55740, HTTP + 1030,
+    /// and for Redis clients of the namespaces + 56740 and + 57740. Default of `init`: three nodes on 127.0.0.1. Default of `serve`: one.
     #[arg(long = "node", value_name = "ID=HOST[:PORT]", value_parser = node)]
     pub nodes: Vec<Node>,
     /// The id of this node. Default of `init`: 1. Default of `serve`: the --node with the host name of this machine.
@@ -73,7 +73,7 @@ pub struct Node {
 /// The listeners of a node, and the distance of their ports from the port of the binary protocol.
 const PORTS: [(&str, u16); 5] =
     [("binary", 0), ("peer", 10), ("resp", 56_740), ("resp_cluster", 57_740), ("http", 1_030)];
-/// The same for the one-shard Redis port, which other nodes do not know.
+/// The same for the Redis port, which other nodes do not know.
 pub(super) const ONE_SHARD: (&str, u16) = ("resp_one_shard", 55_740);
 
 fn node(argument: &str) -> Result<Node, String> {
@@ -103,9 +103,9 @@ impl Node {
         Node { id, address: at("127.0.0.1", port).parse().expect("an IP address with a port") }
     }
 
-    /// Returns the ports of the listeners that a node cannot start without.
-    pub fn ports(&self) -> [u16; 5] {
-        PORTS.map(|(_, distance)| self.address.port() + distance)
+    /// Returns the ports of all its listeners.
+    pub fn ports(&self) -> impl Iterator<Item = u16> {
+        PORTS.into_iter().chain([ONE_SHARD]).map(|(_, distance)| self.address.port() + distance)
     }
 }
 
@@ -209,7 +209,7 @@ fn forget_closed_ports(document: &mut DocumentMut) {
     }
 }
 
-/// Lets the one-shard port follow the binary port. A configuration without it does not get it. It is closed if its number is
+/// Lets the Redis port follow the binary port. A configuration without it does not get it. It is closed if its number is
 /// that of another port on the same host: nodes whose ports are 1,000 apart must still start in any order.
 fn move_one_shard(document: &mut DocumentMut) -> Result<()> {
     let (name, distance) = ONE_SHARD;

@@ -18,11 +18,12 @@ use futures_lite::future;
 use net::map::{ClusterMap, META_SHARD};
 use net::protocol::Refusal;
 use net::version::FLOOR;
-use net::{ClientError, ConnectError};
+use net::{ClientConfig, ClientError, ConnectError};
 use serde_json::{Value, json};
 
 use super::admin::Access;
-use super::{Client, Cluster, Output, TIMEOUT_S, executor, with_port_advice};
+use super::{Client, Cluster, Output, TIMEOUT_S, executor, http, with_port_advice};
+use crate::output::visible;
 
 /// Time within which a leadership moves from one working node to another.
 const TRANSFER_MAX: Duration = Duration::from_millis(300);
@@ -32,6 +33,9 @@ const WAIT_PAUSE: Duration = Duration::from_millis(500);
 
 /// Time after which a node that refuses connections counts as down. A node that was just started has bound its ports by then.
 const REFUSED_MAX: Duration = Duration::from_secs(1);
+
+/// Time to wait for the Redis URL. A firewall may hide the HTTP port that tells it.
+const URL_WAIT_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub struct Status {
@@ -57,6 +61,11 @@ impl Status {
         let Some(node) = self.can_stop else {
             let report =
                 repeat(wait, async || look(&connect().await?, patience).await, Report::is_settled).await?;
+            if output == Output::Text
+                && let Some(url) = report.redis_url(cluster).await
+            {
+                println!("Redis clients connect to {url}");
+            }
             report.show(output);
             return Ok(report.exit_code());
         };
@@ -250,6 +259,14 @@ impl Report {
             }
         }
         Report { map: ClusterMap::default(), shards, nodes, leaders, contended: BTreeMap::new() }
+    }
+
+    /// Asks a running node for the URL of its Redis port, which the cluster map lacks.
+    async fn redis_url(&self, cluster: Cluster) -> Option<String> {
+        let address = self.statuses().find_map(|(id, _)| self.map.node(id)?.http_addr.as_deref())?;
+        let access = ClientConfig { request_timeout: URL_WAIT_MAX, ..cluster.client_config().ok()? };
+        let body = http::get(address, "/v1/cluster", &access).await.ok()?.success().ok()?;
+        Some(visible(serde_json::from_slice::<Value>(&body).ok()?["redis_url"].as_str()?.to_owned()))
     }
 
     fn show(&self, output: Output) {

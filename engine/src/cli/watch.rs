@@ -1,7 +1,7 @@
 //! `ringkv watch`.
 
 use std::ffi::OsString;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use futures_lite::FutureExt;
 use net::ClientError;
 use net::keys::changes::{Event, Filter};
 use net::keys::watch::{BAD_POSITION, Start};
-use net::protocol::Refusal;
+use net::protocol::{ReadConsistency, Refusal};
 use net::transport::keys::Watcher;
 use serde_json::Map;
 
@@ -53,13 +53,22 @@ impl Watch {
             Filter { key: bytes(key), is_prefix: prefix, has_values: values, has_notifications: false };
         scan::warn_of_pattern(&filter.key, if prefix { "" } else { ", and add --prefix" });
         let start = from.map_or(if initial { Start::Initial } else { Start::Now }, Start::After);
-        let (output, database) = (data.output, data.database()?.keys());
-        let mut watcher = match Watcher::start(data.connect().await?, database, filter, &start).await {
+        let (output, database) = (data.output, data.database()?);
+        let (client, range) = (data.connect().await?, filter.range());
+        let mut watcher = match Watcher::start(client.clone(), database.keys(), filter, &start).await {
             Err(ClientError::Refused(Refusal::Invalid { why })) if why == BAD_POSITION => Err(Usage(why))?,
             watcher => watcher?,
         };
         let mut printed = watcher.watch.position();
+        // A watch of the wrong database stays silent. Its events must not wait for the hint.
+        let hint = async {
+            if std::io::stderr().is_terminal() {
+                database.point_to_twin_range(&client, range, ReadConsistency::Linearizable).await;
+            }
+            std::future::pending().await
+        };
         let ended = executor::interrupted_for_certain()
+            .or(hint)
             .or(print_events(&mut watcher, output, values, limit, &mut printed))
             .await;
         eprintln!("ringkv: to continue, add --from {printed}");

@@ -1,4 +1,4 @@
-"""Runs the programs of applications/ on the one-shard port; called by tools/verify/redis-libraries.
+"""Runs the programs of applications/ on the Redis port; called by tools/verify/redis-libraries.
 
 An application is a producer and its workers. Each is a process that gets the address of its node in REDIS_URL. The producer
 checks the results, and ends with 0 if they are right; the workers are killed afterwards.

@@ -13,8 +13,8 @@ use crate::config::{Address, Config};
 use crate::data_dir::identity::DataDir;
 use crate::driver::early::{EarlyPort, refuse_binary};
 use crate::driver::{Listeners, Port, Progress, Service};
-use crate::frontends::Sockets;
 use crate::frontends::early::{Speaks, answer_port};
+use crate::frontends::{Sockets, url};
 use crate::host::ports::{bind_each, is_exposed};
 
 /// Time to wait for a port that the previous process may still hold.
@@ -24,8 +24,12 @@ const PORT_PAUSE: Duration = Duration::from_millis(50);
 const NAME_KNOWN_MAX: Duration = Duration::from_secs(10);
 const NAME_PAUSE: Duration = Duration::from_millis(500);
 
-/// Binds all ports, and starts to answer health checks.
-pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, Sockets), ServeError> {
+/// Binds all ports, and starts to answer health checks. The returned configuration lacks a Redis port that another process has,
+/// so that no user is sent there.
+pub(super) fn bind_all(
+    mut config: Arc<Config>,
+    data: &DataDir,
+) -> Result<(Arc<Config>, Listeners, Sockets), ServeError> {
     let listen = &config.listen;
     let others = [
         (Service::Redis(Port::Plain), &listen.resp, "listen.resp"),
@@ -42,7 +46,7 @@ pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, So
     let http = all.iter().filter(|(kind, _)| *kind == Service::Http);
     let early = http
         .map(|(_, listener)| {
-            answer_port(listener, Speaks::Http { node: config.node.id }, config, progress.clone())
+            answer_port(listener, Speaks::Http { node: config.node.id }, &config, progress.clone())
         })
         .collect::<io::Result<Vec<_>>>();
     let early = early.map_err(|error| start_failed("a thread", &error))?;
@@ -51,12 +55,14 @@ pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, So
         peer: bind(&listen.peer, "listen.peer")?,
         progress,
     };
-    all.extend(
-        bind_one_shard(config)?.into_iter().map(|listener| (Service::Redis(Port::OneShard), listener)),
-    );
+    let redis = bind_one_shard(&config)?;
+    if redis.is_empty() && config.listen.resp_one_shard.is_some() {
+        Arc::make_mut(&mut config).listen.resp_one_shard = None;
+    }
+    all.extend(redis.into_iter().map(|listener| (Service::Redis(Port::OneShard), listener)));
     let ports = Sockets { all, early };
-    check_access(config, data, &listeners, &ports)?;
-    Ok((listeners, ports))
+    check_access(&config, data, &listeners, &ports)?;
+    Ok((config, listeners, ports))
 }
 
 /// Tells the clients of the binary and Redis ports why the node does not serve, until the result is dropped. A wait for other
@@ -73,7 +79,7 @@ pub(super) fn refuse_clients(
     redis.chain([refuse_binary(listeners, config.clone())]).collect::<io::Result<_>>().map_err(failed)
 }
 
-/// Binds the one-shard port, unless it is in use. `init`, `serve --data` and `demo` open it without being asked, so a
+/// Binds the Redis port, unless it is in use. `init`, `serve --data` and `demo` open it without being asked, so a
 /// process that has always used its number must not keep the node from starting.
 fn bind_one_shard(config: &Config) -> Result<Vec<TcpListener>, ServeError> {
     let Some(address) = &config.listen.resp_one_shard else { return Ok(Vec::new()) };
@@ -81,7 +87,7 @@ fn bind_one_shard(config: &Config) -> Result<Vec<TcpListener>, ServeError> {
         Err(ServeError::Listen { source, .. }) if source.kind() == io::ErrorKind::AddrInUse => {
             tracing::warn!(
                 %address,
-                "the node starts without its one-shard Redis port, because the address is in use; stop the process that \
+                "the node starts without its Redis port, because the address is in use; stop the process that \
                  listens there or change listen.resp_one_shard, and restart the node"
             );
             Ok(Vec::new())
@@ -193,26 +199,11 @@ pub(super) fn others_of(config: &Config) -> Vec<&Address> {
     [&listen.resp, &listen.resp_cluster, &listen.resp_one_shard, &listen.http].into_iter().flatten().collect()
 }
 
-/// Says which URL each kind of client needs.
+/// Says which URL Redis clients and browsers need.
 pub(super) fn uses_of(config: &Config) -> impl Iterator<Item = String> {
-    let (listen, tls) = (&config.listen, if config.security.credentials.tls.is_some() { "s" } else { "" });
-    let uses = [
-        (
-            &config.listen.resp_one_shard,
-            "redis",
-            "Redis applications with scripts, queues or locks (one-shard port, separate keys)",
-        ),
-        (
-            &listen.resp,
-            "redis",
-            "Redis clients whose scripts each use one key or one {hash tag} (plain port)",
-        ),
-        (&listen.resp_cluster, "redis", "Redis Cluster clients (cluster port)"),
-        (&listen.http, "http", "HTTP, metrics and the status page"),
-    ];
-    uses.into_iter().filter_map(move |(address, scheme, clients)| {
-        Some(format!("{scheme}{tls}://{} is for {clients}", address.as_ref()?))
-    })
+    let redis = url::of_redis(config).map(|url| format!("{url} is for Redis clients"));
+    let http = config.listen.http.as_ref().map(|address| url::of(config, "http", address));
+    redis.into_iter().chain(http.map(|url| format!("{url} is for HTTP, metrics and the status page")))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
 use engine_backup::plan::Source;
@@ -75,7 +75,7 @@ pub struct Get {
     /// The database of the keys.
     #[arg(long, default_value_t = 0)]
     namespace: u8,
-    /// Use the one-shard database with the number --namespace: that of Redis clients on the one-shard port.
+    /// Use the keys of Redis clients: the Redis database with the number --namespace.
     #[arg(long)]
     one_shard: bool,
     /// Write the keys to this new file, or to `-`, for `ringkv load`. This needs no cluster.
@@ -153,11 +153,12 @@ impl Get {
         let source = backup.source(self.until.as_deref()).await?;
         let (ms, time) = (source.cut.wall_ms, instant(source.cut.wall_ms));
         let (keys, lost) = dump(&backup, &source, wanted, &dir.join("shards"), &sink).await?;
-        let advice = "try an earlier --until, and check --prefix, --namespace and --one-shard";
-        ensure!(
-            keys > 0 || !lost.is_empty(),
-            Declined(format!("{} had no such key at {time}; {advice}", wanted.database))
-        );
+        if keys == 0 && lost.is_empty() {
+            // The miss is the error to report.
+            let _ = point_to_twin(&backup, &source, wanted, dir).await;
+            let advice = "try an earlier --until, and check --prefix, --namespace and --one-shard";
+            bail!(Declined(format!("{} had no such key at {time}; {advice}", wanted.database)));
+        }
         let mut code = ExitCode::SUCCESS;
         if keys > 0 {
             code = self.deliver(wanted, (ms, keys), &sink.finish()?, client.map(|it| (it, own))).await?;
@@ -218,6 +219,21 @@ impl Get {
         Load::keys(&own, wanted.database, !overwrites && !self.yes, self.cluster.clone(), self.place.output)
             .await
     }
+}
+
+/// Prints a hint if the database of the other kind had the keys. That is worth the rebuilding of one shard, but not of all.
+async fn point_to_twin(backup: &Opened, source: &Source, wanted: &Wanted, dir: &Path) -> Result<()> {
+    let twin = wanted.database.twin().map(|database| Wanted { database, ..wanted.clone() });
+    let Some(twin) = twin.filter(|twin| twin.slot().is_some()) else { return Ok(()) };
+    let sink = Sink::open(Some(&dir.join("twin.dump")), false)?;
+    if dump(backup, source, &twin, &dir.join("shards"), &sink).await?.0 > 0 {
+        twin.database.print_hint(if twin.is_prefix {
+            "such keys in the backup"
+        } else {
+            "this key in the backup"
+        });
+    }
+    Ok(())
 }
 
 /// Rebuilds the shards in `dir`, and writes the wanted keys. Returns their number, and names those whose values were lost.

@@ -4,6 +4,7 @@ use std::env;
 use std::path::PathBuf;
 
 use engine_node::config::{Address, Config, WalIo};
+use engine_node::frontends::url;
 use net::Profile;
 
 use super::REPLICAS_MAX;
@@ -14,47 +15,35 @@ use crate::cli::settings::PORT;
 pub fn text(nodes: &[(&Config, u32)], keeps_data: bool, has_other_cluster: bool) -> String {
     let (Some((first, _)), Some((last, pid))) = (nodes.first(), nodes.last()) else { return String::new() };
     let shown = |address: &Option<Address>| address.as_ref().map(Address::to_string).unwrap_or_default();
-    let row = |[node, binary, resp, resp_cluster, http, process]: [String; 6]| {
-        format!("{node:>4}  {binary:<16} {resp:<17} {resp_cluster:<17} {http:<16} {process}")
+    let row = |[node, binary, redis, http, process]: [String; 5]| {
+        format!("{node:>4}  {binary:<16} {redis:<17} {http:<16} {process}")
     };
     let mut lines = vec![
         format!(
             "RingKV is running, with {} replica(s) of each shard.\n",
             nodes.len().min(REPLICAS_MAX.into())
         ),
-        row(["node", "ringkv", "Redis", "Redis Cluster", "HTTP", "process"].map(str::to_owned)),
+        row(["node", "ringkv", "Redis", "HTTP", "process"].map(str::to_owned)),
     ];
     for (Config { node, listen, .. }, pid) in nodes {
-        let [resp, resp_cluster, http] = [&listen.resp, &listen.resp_cluster, &listen.http].map(shown);
-        lines.push(row([
-            node.id.to_string(),
-            listen.binary.to_string(),
-            resp,
-            resp_cluster,
-            http,
-            pid.to_string(),
-        ]));
+        let [redis, http] = [&listen.resp_one_shard, &listen.http].map(shown);
+        lines.push(row([node.id.to_string(), listen.binary.to_string(), redis, http, pid.to_string()]));
     }
-    let one_shard = nodes.iter().filter_map(|(config, _)| config.listen.resp_one_shard.as_ref());
-    let urls: Vec<String> = one_shard.map(|address| format!("redis://{address}")).collect();
-    if !urls.is_empty() {
-        lines.push(format!(
-            "\nAll these ports have the same keys, spread over the shards. Job queues, locks and scripts over any keys need \
-             the\none-shard Redis ports: {}\nThose have separate keys, which `ringkv` shows with --one-shard, and HTTP with \
-             one_shard=true.",
-            urls.join(" ")
-        ));
-    }
+    // The directory of --data may have a configuration without the port.
+    let redis = url::of_redis(first);
+    lines.extend(redis.iter().map(|url| format!("\nRedis clients connect to {url}, or to any other node.")));
     let (options, http) = (options(&first.listen.binary, has_other_cluster), shown(&first.listen.http));
     let (ringkv, bench) = (program("ringkv"), program("ringkv-bench"));
+    lines.push("\nTry these in another terminal:\n".to_owned());
+    lines.push(format!("    {ringkv} set greeting hello --one-shard{options}"));
+    lines.push(format!("    {ringkv} get greeting --one-shard{options}"));
+    lines.extend(redis.map(|url| format!("    redis-cli -u {url} get greeting")));
     lines.extend([
-        "\nTry these in another terminal:\n".to_owned(),
-        format!("    {ringkv} set greeting hello{options}"),
-        format!("    {ringkv} get greeting{options}"),
-        format!("    redis-cli -p {} get greeting", first.listen.resp.as_ref().map_or(0, Address::port)),
-        format!("    curl http://{http}/v1/kv/greeting"),
+        format!("    curl 'http://{http}/v1/kv/greeting?one_shard=true'"),
         format!("    {ringkv} status{options}"),
         format!("    {bench} write --seconds 5 --keys 10000 --namespace 100{options}"),
+        "\nWithout --one-shard, `ringkv` uses a namespace: separate keys, which are spread over all shards."
+            .to_owned(),
     ]);
     if nodes.len() >= 3 {
         let id = last.node.id;

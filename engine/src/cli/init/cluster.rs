@@ -9,7 +9,7 @@ use engine_node::access::users;
 use engine_node::config::{Address, Config};
 use net::credentials::Subject;
 
-use super::{Init, replica_advice, sizing};
+use super::{Init, redis_advice, replica_advice, sizing};
 use crate::cli::profiles;
 use crate::cli::setup_dir::{self, ADMIN, SetupDir};
 
@@ -77,6 +77,7 @@ impl Init {
             String::new()
         } else {
             found_step(&setup, first)
+                + &redis_advice(&config, tls)
                 + &write_admin(&setup, &cluster.id, &endpoints)?
                 + replica_advice(&config)
         };

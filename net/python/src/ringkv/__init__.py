@@ -4,7 +4,7 @@ The modules, from the user to the socket:
 
     _client      Client and Pipeline
     _commands    checks arguments, and converts answers to results
-    _programs    requests that need Redis commands, such as those for one-shard databases
+    _programs    requests that need Redis commands, such as those for Redis databases
     _transaction conditions, and transactions over several shards
     _blocking    commands that wait, such as BLPOP
     _lock        Lock, and its renewals

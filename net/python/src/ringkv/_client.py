@@ -69,8 +69,8 @@ class Client:
             ca_file: The certificate of the cluster's authority. It turns TLS on.
             cert_file, key_file: A client certificate and its key.
             ssl_context: Your own TLS settings, in place of the three files.
-            namespace: One of 256 separate key spaces. 0 to 15 are also the Redis databases.
-            one_shard: Use the one-shard database with the number `namespace`: that of the one-shard Redis port.
+            namespace: One of 256 separate key spaces.
+            one_shard: Use the keys of Redis clients: the Redis database with the number `namespace`, from 0 to 15.
             timeout: Seconds for one request, with all its retries.
             socket_timeout: Seconds after which a node that does not answer counts as down.
         """
@@ -331,7 +331,7 @@ class Client:
             raise InvalidRequestError(f"the values of the keys {lost!r} are lost; overwrite or delete the keys")
 
     def _ask_database(self, command: list[bytes], consistency: ReadConsistency) -> Any:
-        """Returns the reply of a command that reads the whole one-shard database."""
+        """Returns the reply of a command that reads the whole Redis database."""
         request = Request(Execute([command], {}, 0, False, ReadConsistency(consistency)), 0)
         return self._run(Command(request, lambda answer: checked(answer.replies)[0]))
 

@@ -52,7 +52,7 @@ def event_of(kind: Kind, key: bytes, version: int, content: bytes | None) -> Eve
 class Database(NamedTuple):
     namespace: int
     slot: int | None
-    """The slot whose shard has all keys of a one-shard database."""
+    """The slot whose shard has all keys of a Redis database."""
 
     def owner(self, slot: int) -> int:
         return slot if self.slot is None else self.slot

@@ -1,4 +1,4 @@
-"""Turns requests into Redis commands where the protocol has no other form: for the one-shard databases, and for a condition
+"""Turns requests into Redis commands where the protocol has no other form: for the Redis databases, and for a condition
 together with a time to live."""
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _NO_VERSION = (1 << 62) - 1
 
 
 def adapt(command: Command[T], one_shard_slot: int | None) -> Command[T]:
-    """Returns the command as it is sent. `one_shard_slot` is the slot of the one-shard database, if the client uses one."""
+    """Returns the command as it is sent. `one_shard_slot` is the slot of the Redis database, if the client uses one."""
     op = command.request.op
     if isinstance(op, Write) and (one_shard_slot is not None or any(map(_is_condition_with_ttl, op.mutations))):
         command = _write(command, op)

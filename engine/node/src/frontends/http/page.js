@@ -258,7 +258,7 @@ function drawClients(sample) {
 function drawHotKeys() {
   const found = new Map(); // followers answer reads too, so several nodes may report a key
   for (const node of nodes.values()) for (const hot of items(node.hot?.keys)) {
-    const namespace = hot.one_shard ? `${hot.namespace} (one-shard)` : hot.namespace;
+    const namespace = hot.one_shard ? `${hot.namespace} (Redis database)` : hot.namespace;
     const name = `${hot.key ?? `base64: ${hot.key_base64}`}${hot.truncated ? " …" : ""}`, id = `${namespace}/${hot.shard}/${name}`;
     found.set(id, { name, namespace, hot, rate: (found.get(id)?.rate || 0) + number(hot.requests_per_s) });
   }
@@ -444,6 +444,7 @@ async function round() {
   watchLag(view);
   const found = alerts(view, sample), backup = backupView();
   if (backup?.isLate) found.push(["warn", `${backup.text}. Check the backup process and its log`]);
+  $("redis").textContent = cluster.redis_url ?? "";
   $("backup").textContent = backup?.text ?? "";
   $("name").textContent = `cluster ${visible(cluster.cluster)}, seen from node ${cluster.node} · ${[...nodes.values()].find(n => n.status)?.status.version || ""}`;
   const worst = found.some(([kind]) => kind === "bad") ? "bad" : found.length ? "warn" : "good";

@@ -75,7 +75,7 @@ const OVERVIEW: &str = "/v1/overview";
 pub(super) const WATCH: &str = "/v1/watch";
 const KEYS: &str = "/v1/keys";
 const TRANSACTION: &str = "/v1/transaction";
-/// The parameter that selects the one-shard databases.
+/// The parameter that selects the Redis databases.
 const ONE_SHARD: &str = "one_shard";
 /// Prefix of paths that end with a key.
 const KV: &str = "/v1/kv/";
@@ -412,7 +412,7 @@ pub(super) fn space_of(head: &Head<'_>, route: &Route) -> Result<Space, Problem>
     match query.text(ONE_SHARD)? {
         None | Some("false") => Ok(Space::Sharded),
         Some("true") if query.get("start").is_some() => Err(Problem::invalid(
-            "a scan of a one-shard database cannot `start` at a key; use `prefix` or `cursor`",
+            "a scan of a Redis database cannot `start` at a key; use `prefix` or `cursor`",
         )),
         Some("true") => Ok(Space::OneShard),
         Some(_) => Err(Problem::invalid("`one_shard` must be true or false")),

@@ -6,7 +6,7 @@
 //!   memory    the share of a connection in the memory limit of the node
 //!   authorize the login and the permissions of a request
 //!   handle    a route → calls of the gateway → an answer
-//!   programs  the calls that need Redis commands, such as those for one-shard databases
+//!   programs  the calls that need Redis commands, such as those for Redis databases
 //!   pages     the calls for a page of a scan, and for a deletion of many keys
 //!   transaction  the permissions of a transaction, and its call
 //!   events    a watch, as server-sent events

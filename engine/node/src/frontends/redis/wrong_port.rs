@@ -1,10 +1,10 @@
-//! Notices an application that uses a sharded port although it needs the one-shard port. Some libraries hide their errors.
+//! Notices an application that uses a port of the namespaces although it needs the Redis port. Some libraries hide their errors.
 
 use std::time::Duration;
 
 /// What to do about `CROSSSLOT`.
-pub const CROSS_SLOT_REMEDY: &str = "an application uses keys of several slots together: connect it to the one-shard port \
-                                     (listen.resp_one_shard), or give these keys a common {hash tag}; see docs/redis.md#which-port";
+pub const CROSS_SLOT_REMEDY: &str = "an application uses keys of several slots together: connect it to the Redis port \
+                                     (listen.resp_one_shard), or give these keys a common {hash tag}; see docs/redis-namespaces.md";
 /// Fewer errors may be those of a person who tries a command.
 const REPEATED: u64 = 3;
 /// Errors count until there was none for so long. The log repeats its line no sooner.

@@ -21,6 +21,7 @@ use crate::frontends::http::metrics::{self, NodeFacts};
 use crate::frontends::http::reply::{self, Problem, Reply, etag};
 use crate::frontends::http::route::{Condition, Head, Known, Read, Route, WriteOptions, condition_of};
 use crate::frontends::http::{OPENAPI, PAGE, PAGE_SCRIPT, cluster, health, obstacle, probes, scan};
+use crate::frontends::url;
 use crate::host;
 use crate::machine::directive::Space;
 use crate::width::usize_of;
@@ -94,7 +95,7 @@ pub(super) async fn handle(
         Route::DeleteRaw(key, options) => {
             match write(database(options.namespace), &key, None, options).await? {
                 Done::Removed(true) | Done::Stored(_) => Ok(Reply::empty(204)),
-                Done::Removed(false) => Err(database(options.namespace).no_key()),
+                Done::Removed(false) => Err(database(options.namespace).no_key(&key).await),
                 Done::Accepted => Ok(Reply::json(202, &json!({ "accepted": true }))),
             }
         }
@@ -110,7 +111,9 @@ const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script
 
 fn describe_cluster(gateway: &Gateway) -> Reply {
     let config = gateway.config();
-    Reply::json(200, &cluster::describe(&gateway.map(), &config.cluster.id, config.node.id))
+    let mut described = cluster::describe(&gateway.map(), &config.cluster.id, config.node.id);
+    described["redis_url"] = url::of_redis(config).into();
+    Reply::json(200, &described)
 }
 
 fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
@@ -163,7 +166,7 @@ pub(super) fn unexpected() -> Problem {
 
 async fn get_json(database: Database<'_>, read: Read) -> Result<Reply, Problem> {
     let (value, freshness) = database.get(&read).await?;
-    let value = value.ok_or_else(|| database.no_key())?;
+    let Some(value) = value else { return Err(database.no_key(&read.key).await) };
     let mut fields = Map::new();
     scan::put_bytes(&mut fields, "key", &read.key);
     scan::put_bytes(&mut fields, "value", &value.data);
@@ -194,7 +197,7 @@ async fn get_raw(
         }
     }
     let (value, freshness) = database.get(&read).await?;
-    let value = value.ok_or_else(|| database.no_key())?;
+    let Some(value) = value else { return Err(database.no_key(&read.key).await) };
     let reply = match known.includes(value.version) {
         true => Reply::empty(304),
         false if value.data.len() < SLICED_BYTES_MAX => {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use net::ClientError;
 use net::keys::Range;
 use net::keys::list::List;
+use net::protocol::ReadConsistency;
 use net::transport::keys::{self, Lister};
 use serde_json::json;
 
@@ -27,7 +28,8 @@ pub(super) fn failed(error: ClientError) -> Problem {
 /// Scans until a page is full or the time is up. The reply has the cursor for the next page.
 pub(super) async fn scan(database: Database<'_>, wanted: Scan) -> Result<Reply, Problem> {
     let Scan { range, is_sorted, .. } = wanted;
-    let first = List { limit: wanted.limit, is_sorted, has_values: wanted.values, ..List::of(range) };
+    let first = List { limit: wanted.limit, is_sorted, has_values: wanted.values, ..List::of(range.clone()) };
+    let is_first_page = wanted.from.is_none();
     let mut lister =
         Lister::new(database.gateway.clone(), database.keys(), first, wanted.from, wanted.consistency);
     let (mut items, mut bytes, begun) = (Vec::new(), 0, Instant::now());
@@ -45,7 +47,16 @@ pub(super) async fn scan(database: Database<'_>, wanted: Scan) -> Result<Reply, 
     }
     let cursor = lister.listing.place().map(|(slot, key)| scan::cursor_of(*slot, key));
     let mut reply = json!({ "items": items, "cursor": cursor });
-    if let Some(hint) = database.hint().filter(|_| items.is_empty() && cursor.is_none()) {
+    let has_keys = async |twin: Database<'_>| {
+        let one = List { limit: 1, ..List::of(range) };
+        let mut lister = Lister::new(twin.gateway.clone(), twin.keys(), one, None, ReadConsistency::Stale);
+        matches!(lister.peek().await, Ok(Some(_)))
+    };
+    if is_first_page
+        && items.is_empty()
+        && cursor.is_none()
+        && let Some(hint) = database.hint("such keys", has_keys).await
+    {
         reply["hint"] = hint.into();
     }
     Ok(Reply::json(200, &reply))

@@ -1,4 +1,6 @@
-//! Requests that need Redis commands: all those for one-shard databases, and some conditional writes.
+//! Requests that need Redis commands: all those for Redis databases, and some conditional writes.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use net::protocol::{
@@ -7,11 +9,15 @@ use net::protocol::{
 use net::resp::{self, Value};
 
 use super::handle::{Done, call, unexpected};
+use crate::driver::executor;
 use crate::driver::gateway::Gateway;
 use crate::frontends::http::reply::Problem;
 use crate::frontends::http::route::Read;
 use crate::machine::directive::Space;
 use crate::machine::names::VERSION;
+
+/// Time for which a miss waits for its hint.
+const HINT_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// A namespace of a space, and the way to it.
 #[derive(Clone, Copy)]
@@ -26,18 +32,25 @@ impl Database<'_> {
         net::keys::Database { namespace: self.namespace, is_one_shard: self.space == Space::OneShard }
     }
 
-    /// Returns where else a client may have written the keys that it does not find here.
-    pub fn hint(self) -> Option<&'static str> {
-        let has_twin = self.space == Space::Sharded
-            && self.namespace < net::protocol::NAMESPACES
-            && self.gateway.config().listen.resp_one_shard.is_some();
-        has_twin.then_some("the keys of the one-shard Redis port are separate, and need one_shard=true")
+    /// Returns a hint if the database of the other kind with this number has `what` a request has missed. Permissions are the
+    /// same in both. `has_it` should read the nearest replica, because misses may be frequent.
+    pub async fn hint(self, what: &str, has_it: impl AsyncFnOnce(Self) -> bool) -> Option<String> {
+        let (space, kind, advice) = match self.space {
+            Space::Sharded => (Space::OneShard, "Redis database", "add one_shard=true"),
+            _ => (Space::Sharded, "namespace", "leave out one_shard"),
+        };
+        let has_it = executor::within(HINT_WAIT_MAX, has_it(Database { space, ..self })).await?;
+        has_it.then(|| format!("{kind} {} is separate, and has {what}; {advice}", self.namespace))
     }
 
     /// Returns the problem that a key does not exist.
-    pub fn no_key(self) -> Problem {
-        let with_hint = |hint| Problem::new(404, "no_key", format!("the key does not exist; {hint}"));
-        self.hint().map_or_else(Problem::no_key, with_hint)
+    pub async fn no_key(self, key: &Bytes) -> Problem {
+        let has_it = async |twin: Self| {
+            let found = twin.read(key, vec![version_of(key)], ReadConsistency::Stale).await;
+            found.is_ok_and(|(replies, _)| replies != [Value::Integer(0)])
+        };
+        let with_hint = |hint| Problem::new(404, "no_key", format!("the key does not exist here; {hint}"));
+        self.hint("this key", has_it).await.map_or_else(Problem::no_key, with_hint)
     }
 
     /// Returns a string; a collection is a conflict.
@@ -67,7 +80,7 @@ impl Database<'_> {
         let commands = vec![version_of(&read.key), vec!["STRLEN".into(), read.key.clone()]];
         let (replies, freshness) = self.read(&read.key, commands, read.consistency).await?;
         match &replies[..] {
-            [Value::Integer(0), _] => Err(self.no_key()),
+            [Value::Integer(0), _] => Err(Problem::no_key()),
             [version, bytes] => Ok((number(version)?, number(bytes)?, freshness)),
             _ => Err(unexpected()),
         }
