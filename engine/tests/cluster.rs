@@ -52,6 +52,7 @@ mod cluster_python;
 mod cluster_recover;
 mod cluster_redis_abuse;
 mod cluster_redis_as_they_are;
+mod cluster_redis_caches;
 mod cluster_redis_cli;
 mod cluster_redis_clients;
 mod cluster_redis_commits;

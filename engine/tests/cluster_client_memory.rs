@@ -353,7 +353,7 @@ fn tracking_client_keeps_no_keys_of_refused_commands() {
     assert_eq!(client.ask("MULTI"), Value::OK);
     let before = node.resident_peak_bytes();
     let refused = (0..2_000).filter(|_| matches!(client.ask(&get), Value::Error(_))).count();
-    let grown = (node.resident_peak_bytes() - before) / MIB;
+    let grown = node.resident_peak_bytes().saturating_sub(before) / MIB;
     assert!(refused > 1_900 && grown < 16, "{refused} refusals take {grown} MiB");
 }
 

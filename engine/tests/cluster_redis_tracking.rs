@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, Redis, SOON, Settings, Signal};
+use crate::harness::{Cluster, Redis, SOON, Settings};
 
-fn start(nodes: u64) -> Cluster {
+pub(crate) fn start(nodes: u64) -> Cluster {
     let cluster = Cluster::start(Settings {
         nodes,
         cores: 2,
@@ -19,7 +19,7 @@ fn start(nodes: u64) -> Cluster {
     cluster
 }
 
-fn tracking(address: SocketAddr, options: &str) -> Redis {
+pub(crate) fn tracking(address: SocketAddr, options: &str) -> Redis {
     let mut client = Redis::connect(address);
     client.ask("HELLO 3");
     client.ask_until(format!("CLIENT TRACKING ON {options}").trim_end(), SOON, |it| {
@@ -55,7 +55,7 @@ fn write_through_any_node_expiry_and_flush_invalidate_on_all_ports() {
         assert_eq!(client.read(), invalidation(Some("{b}key")));
         client.ask("EXISTS {b}hash");
         writer.ask("FLUSHALL");
-        assert!([invalidation(None), invalidation(Some("{b}hash"))].contains(&client.read()));
+        assert_eq!(client.read(), invalidation(Some("{b}hash")));
     }
 }
 
@@ -114,16 +114,6 @@ fn no_reply_outlives_its_invalidation() {
         }
         assert_eq!(writer.read(), Some(Value::Integer(round)));
     }
-}
-
-#[test]
-fn frozen_leader_invalidates_the_whole_cache() {
-    let cluster = start(3);
-    let leader = cluster.node(cluster.wait_for_preferred_leaders()[&1]);
-    let mut client = tracking(cluster.node(leader.id % 3 + 1).resp_one_shard, "");
-    client.ask("GET key");
-    leader.signal(Signal::Stop);
-    assert_eq!(client.read(), invalidation(None));
 }
 
 #[test]

@@ -76,7 +76,7 @@ fn broadcast_names_only_keys_that_the_user_may_read() {
     app.send(&["CLIENT TRACKING ON BCAST"]);
     let mut pushes = String::new();
     while !pushes.contains("app:1") {
-        // An invalidation of the whole cache may stand for the first writes.
+        // The first writes may come before the broadcast begins.
         admin.ask_all(&["SET hidden 1", "SET app:1 1"]);
         pushes += &format!("{:?}", app.read().expect("an invalidation"));
     }

@@ -32,6 +32,7 @@ use thiserror::Error;
 mod call;
 mod forward;
 mod keys;
+mod receipts;
 mod sessions;
 mod transactions;
 
@@ -54,6 +55,8 @@ use call::State;
 pub(super) use forward::client_config;
 use forward::{Dialing, Purpose};
 pub use forward::{POPS, error_of, needs_patience};
+pub use receipts::Receipts;
+pub(super) use receipts::run_scripts;
 use sessions::Sessions;
 
 /// Connection id of a core's own calls; those of clients are counted from 1.
@@ -409,7 +412,7 @@ impl Gateway {
             return call;
         }
         if is_transaction(&op) {
-            call.state = self.start_transaction(shard, op);
+            call.state = self.start_transaction(shard, op, None);
             return call;
         }
         if self.exceeds_limit(0) && !Step::releases(&op) {

@@ -16,12 +16,14 @@ mod follow;
 pub mod inquiry;
 mod mailbox;
 mod notifications;
+pub mod progress;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 
 use bytes::Bytes;
+use net::map::SlotRange;
 
 use crate::machine::redis::{Message, glob};
 use exchange::{Peer, Remote};
@@ -105,12 +107,35 @@ impl Bell {
     }
 }
 
+/// Tasks on any core that wait for the state behind a lock to change.
+#[derive(Debug, Default)]
+struct Waiting(Vec<flume::Sender<()>>);
+
+impl Waiting {
+    /// Returns a channel that closes at the next change. Nothing is ever sent.
+    fn add(&mut self) -> flume::Receiver<()> {
+        // Tasks that have given up must not pile up while a shard has no leader.
+        if self.0.len().is_power_of_two() {
+            self.0.retain(|sender| !sender.is_disconnected());
+        }
+        let (sender, woken) = flume::bounded(0);
+        self.0.push(sender);
+        woken
+    }
+
+    fn wake(&mut self) {
+        self.0.clear();
+    }
+}
+
 /// The subscriptions of the cluster, as far as this node knows them. All threads of a node share it.
 #[derive(Debug, Default)]
 pub struct Hub {
     state: RwLock<State>,
     /// Rings when the node gets its first subscriber.
     demand: Bell,
+    /// Rings for each [`Hub::caught_up`].
+    hurry: Bell,
 }
 
 #[derive(Debug, Default)]
@@ -121,6 +146,8 @@ struct State {
     subscribers: BTreeMap<u64, (Arc<Mailbox>, usize)>,
     /// Number of changes of `local`.
     version: u64,
+    /// True while the first core fetches messages.
+    is_serving: bool,
     /// True while the node has a position in every shard, and so misses no message.
     is_following: bool,
     /// The epoch of the last map whose keyspace notifications the node follows.
@@ -129,8 +156,13 @@ struct State {
     peers: BTreeMap<u64, Peer>,
     /// The subscriptions of the other nodes.
     remote: BTreeMap<u64, Remote>,
-    /// Tasks that wait for `is_following` or for the peers.
-    settling: Vec<flume::Sender<()>>,
+    /// The numbers of the calls of [`Hub::caught_up`], and of those whose messages are delivered.
+    asked: u64,
+    served: u64,
+    /// The slots whose keyspace notifications the cluster port gets.
+    led: Option<Vec<SlotRange>>,
+    /// Tasks that wait for one of these.
+    settling: Waiting,
 }
 
 impl State {
@@ -140,7 +172,7 @@ impl State {
 
     /// Lets the waiting tasks check their conditions again.
     fn note_progress(&mut self) {
-        self.settling.clear();
+        self.settling.wake();
     }
 }
 
@@ -184,22 +216,25 @@ impl Hub {
         self.until(|state| !state.peers.values().any(|peer| peer.awaits(version))).await;
     }
 
+    /// Waits until the mailboxes have the messages and notifications that are committed by now. Returns false if the node stops.
+    pub async fn caught_up(&self) -> bool {
+        let asked = {
+            let mut state = self.write();
+            state.asked += 1;
+            state.asked
+        };
+        self.hurry.ring();
+        self.until(|state| state.served >= asked || !state.is_serving).await;
+        self.read().served >= asked
+    }
+
     async fn until(&self, is_met: impl Fn(&State) -> bool) {
         loop {
-            let (sender, progress) = flume::bounded(0);
-            {
-                let mut state = self.write();
-                if is_met(&state) {
-                    return;
-                }
-                // Tasks that have given up must not pile up while a shard has no leader.
-                if state.settling.len().is_power_of_two() {
-                    state.settling.retain(|sender| !sender.is_disconnected());
-                }
-                state.settling.push(sender);
-            }
-            // Nothing is ever sent: the channel closes.
-            let _ = progress.recv_async().await;
+            let woken = match &mut *self.write() {
+                state if is_met(state) => return,
+                state => state.settling.add(),
+            };
+            let _ = woken.recv_async().await;
         }
     }
 

@@ -17,6 +17,7 @@ use net::resp::Value;
 use script::Stop;
 
 use super::Driver;
+use super::gateway::run_scripts;
 use super::storage_threads::must_be_there;
 use crate::core::Core;
 use crate::host::{SCRIPT_THREADS_MAX, SCRIPTS_RUNNING_MAX, background};
@@ -166,7 +167,7 @@ impl Driver {
             runner.use_subscriptions(subscriptions);
             while let Ok(task) = queue.recv() {
                 let begun = Instant::now();
-                if done.send(runner.try_run(task, &|| begun.elapsed())).is_err() {
+                if done.send(run_scripts(task, |task| runner.try_run(task, &|| begun.elapsed()))).is_err() {
                     return;
                 }
             }

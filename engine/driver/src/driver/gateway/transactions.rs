@@ -15,7 +15,7 @@ use net::credentials::random_bytes;
 use net::protocol::{Access, Answer, Op, Program, Refusal, Reply, Request, WriteConsistency};
 
 use super::forward::PATIENCE;
-use super::{Call, Gateway, GatewayError, Mode, State, needs_patience};
+use super::{Call, Gateway, GatewayError, Mode, Receipts, State, needs_patience};
 use crate::cluster::level;
 use crate::core::{Busy, Origin, is_unbounded};
 use crate::driver::client_memory::{Budget, Reservation, Reserving};
@@ -57,6 +57,8 @@ struct Member {
     terms: Terms,
     answer: Sender<StepResult>,
     memory: Rc<Reservation>,
+    /// A member that needs receipts shares no attempt.
+    receipts: Option<Receipts>,
 }
 
 /// What the steps of a coordinator inherit from its members.
@@ -67,6 +69,8 @@ struct Terms {
     deadline: Instant,
     /// True if the answer of the decision must not be lost.
     is_patient: bool,
+    /// True if the answer waits until all shards have executed their parts. Only then can a node fetch their messages and changes.
+    awaits_finish: bool,
 }
 
 impl Gateway {
@@ -86,16 +90,22 @@ impl Gateway {
     }
 
     /// Begins such a program, which was sent to this shard.
-    pub(super) fn start_transaction(&self, shard: u32, op: Op) -> State {
+    pub(super) fn start_transaction(&self, shard: u32, op: Op, receipts: Option<Receipts>) -> State {
         let ((answer, answered), is_patient) = (flume::bounded(1), needs_patience(&op));
         match self.admit_transaction(shard, op) {
             Ok((program, plan, memory)) => {
                 let deadline =
                     Instant::now() + Duration::from_millis(self.config().limits.request_timeout_ms);
+                let publishes = |name: &[u8]| {
+                    name.eq_ignore_ascii_case(b"publish") || name.eq_ignore_ascii_case(b"spublish")
+                };
+                let mut names = program.commands.iter().filter_map(|command| command.args.first());
+                let awaits_finish = receipts.is_some() || names.any(|name| publishes(name));
                 self.line_up(Member {
                     program,
                     plan,
-                    terms: Terms { shard, deadline, is_patient },
+                    terms: Terms { shard, deadline, is_patient, awaits_finish },
+                    receipts,
                     answer,
                     memory: Rc::new(memory),
                 });
@@ -145,7 +155,7 @@ impl Gateway {
 
     fn line_up(&self, member: Member) {
         self.driver.calls.transactions.recent.borrow_mut().note(&member.plan);
-        if !member.plan.may_join() {
+        if !member.plan.may_join() || member.receipts.is_some() {
             return self.attempt_alone(member);
         }
         let (shards, mut lines) =
@@ -185,7 +195,12 @@ impl Gateway {
 
     /// Runs some transactions as one. Drops `turn` at their outcome.
     async fn attempt(self, mut members: Vec<Member>, turn: Option<Sender<()>>) {
-        let terms = Terms { is_patient: members.iter().any(|it| it.terms.is_patient), ..members[0].terms };
+        let terms = Terms {
+            is_patient: members.iter().any(|it| it.terms.is_patient),
+            awaits_finish: members.iter().any(|it| it.terms.awaits_finish),
+            ..members[0].terms
+        };
+        let receipts = members[0].receipts.clone();
         // The plan outlives the members.
         let _memory = Vec::from_iter(members.iter().map(|it| it.memory.clone()));
         let mut plan = members
@@ -207,7 +222,7 @@ impl Gateway {
         }
         let (coordinator, mut open) =
             (Coordinator::new(plan, self.driver.calls.transactions.fence_ms.get()), Some((members, turn)));
-        self.coordinate(coordinator, terms, |outcome| {
+        self.coordinate(coordinator, terms, receipts, |outcome| {
             let (members, _turn) = open.take().expect("a transaction has one outcome");
             match outcome {
                 Outcome::Answers(answers) => {
@@ -239,8 +254,8 @@ impl Gateway {
         glommio::spawn_local(async move {
             // A new task runs at once, and the core is still in its turn.
             glommio::executor().yield_now().await;
-            let terms = Terms { shard: 0, deadline: Instant::now(), is_patient: false };
-            self.coordinate(coordinator, terms, drop).await;
+            let terms = Terms { shard: 0, deadline: Instant::now(), is_patient: false, awaits_finish: false };
+            self.coordinate(coordinator, terms, None, drop).await;
             self.driver.calls.transactions.resolving.borrow_mut().remove(&fingerprint);
         })
         .detach();
@@ -250,6 +265,7 @@ impl Gateway {
         &self,
         mut coordinator: Coordinator,
         terms: Terms,
+        receipts: Option<Receipts>,
         mut on_outcome: impl FnMut(Outcome),
     ) {
         let (mut deadline, mut pause, is_long) = (terms.deadline, MAP_PAUSE, coordinator.is_long());
@@ -260,17 +276,21 @@ impl Gateway {
                 wall_ms: crate::driver::clock::wall_ms(),
                 is_late: Instant::now() >= deadline,
             });
-            coordinator.take_outcome().into_iter().for_each(&mut on_outcome);
+            if !(terms.awaits_finish && matches!(next, Next::Send(_))) {
+                coordinator.take_outcome().into_iter().for_each(&mut on_outcome);
+            }
             match next {
                 Next::Send(programs) => {
                     let (begun, mut results) = (Instant::now(), Vec::with_capacity(programs.len()));
                     let send = |program: Program| {
                         let is_decision = || Step::of(&program).is_some_and(|step| step.kind == Kind::Decide);
                         let is_patient = is_long || (terms.is_patient && is_decision());
-                        self.send_step(program, terms.shard, is_patient)
+                        (program.slot, self.send_step(program, terms.shard, is_patient))
                     };
-                    for call in Vec::from_iter(programs.into_iter().map(send)) {
-                        results.push(result_of(call.await));
+                    for (slot, call) in Vec::from_iter(programs.into_iter().map(send)) {
+                        let result = result_of(call.await);
+                        receipts.iter().zip(&result).for_each(|(all, answer)| all.add_step(slot, answer));
+                        results.push(result);
                     }
                     // The request timeout limits the waits for locks and leaders, not the work of long commands.
                     if is_long && results.iter().any(Result::is_ok) {

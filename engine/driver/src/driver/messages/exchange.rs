@@ -3,12 +3,12 @@
 //! A node with subscribers sends each other node a *stream* of reports:
 //!
 //! ```text
-//!   RINGKV.SUBSCRIBERS node stream sequence [topic count name]...
+//!   RINGKV.SUBSCRIBERS node stream sequence [topic count name]... [epoch]
 //! ```
 //!
 //! The report with sequence 0 replaces all counts of the node, and each later one changes some. The reply is 1, or 0 if
 //! the receiver lacks an earlier report; the sender then begins a new stream. Empty reports keep the counts alive, so
-//! those of a dead node expire.
+//! those of a dead node expire. The epoch is that of the last map whose keyspace notifications the sender follows.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -45,12 +45,21 @@ pub(super) struct Remote {
     sequence: u64,
     heard: Instant,
     counts: Names<usize>,
+    /// `None` from an older node.
+    notified_epoch: Option<u64>,
 }
 
 impl Remote {
     /// Returns the counts, unless they have expired.
     pub fn current(&self, now: Instant) -> Option<&Names<usize>> {
         (now.saturating_duration_since(self.heard) < LIFETIME).then_some(&self.counts)
+    }
+
+    /// True if the node has subscribers, and does not follow the notifications of this epoch yet.
+    pub fn lags(&self, epoch: u64) -> bool {
+        let has_subscribers = |counts: &Names<usize>| counts.0.iter().any(|names| !names.is_empty());
+        self.current(Instant::now()).is_some_and(has_subscribers)
+            && self.notified_epoch.is_some_and(|own| own < epoch)
     }
 }
 
@@ -102,12 +111,14 @@ impl Hub {
         let mut state = self.write();
         state.remote.retain(|_, remote| remote.current(now).is_some());
         if sequence == 0 {
-            state.remote.insert(node, Remote { stream, sequence, heard: now, counts: Names::default() });
+            let counts = Names::default();
+            state.remote.insert(node, Remote { stream, sequence, heard: now, counts, notified_epoch: None });
         }
         let remote = state.remote.get_mut(&node).filter(|remote| remote.stream == stream)?;
         // A client may send a report twice.
         sequence.checked_sub(remote.sequence).filter(|ahead| *ahead <= 1)?;
-        for [topic, count, name] in counts.as_chunks().0 {
+        let (counts, rest) = counts.as_chunks();
+        for [topic, count, name] in counts {
             let names = remote.counts.of_mut(*Topic::ALL.get(usize::try_from(number(topic)?).ok()?)?);
             match u32::try_from(number(count)?).ok()? {
                 0 => names.remove(name),
@@ -115,6 +126,10 @@ impl Hub {
             };
         }
         (remote.sequence, remote.heard) = (sequence, now);
+        let epoch = rest.first().and_then(number);
+        if std::mem::replace(&mut remote.notified_epoch, epoch) != epoch {
+            state.note_progress();
+        }
         Some(())
     }
 
@@ -137,6 +152,7 @@ impl Hub {
             bytes += COUNT_BYTES + name.len();
             args.extend([text(topic as u64), text(count), name]);
         }
+        args.push(text(state.notified_epoch));
         Some((args, peer.changed.is_empty().then_some(state.version)))
     }
 

@@ -7,6 +7,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
 use net::resp::{Value, decode_value};
 
 use super::notifications::Notifier;
-use super::{Hub, Mailbox};
+use super::{Bell, Hub, Mailbox};
 use crate::cluster::notifications::Flags;
 use crate::cluster::settings;
 use crate::driver::gateway::{Gateway, Mode};
@@ -42,6 +43,8 @@ struct Cursor {
     slot: u16,
     /// The index up to which the messages are delivered.
     after: Cell<Option<u64>>,
+    /// Rings when that has changed.
+    moved: Bell,
 }
 
 /// A leader's answer.
@@ -59,6 +62,8 @@ struct Tasks {
     shards: BTreeMap<u16, (Rc<Cursor>, glommio::Task<()>)>,
     nodes: BTreeMap<u64, glommio::Task<()>>,
     notifier: Option<Notifier>,
+    /// Serves [`Hub::caught_up`].
+    catching_up: Option<glommio::Task<()>>,
 }
 
 impl Driver {
@@ -78,6 +83,7 @@ impl Driver {
         let hub = &self.mesh.node.messages;
         let (mut tasks, mut needed_at) = (Tasks::default(), Instant::now());
         let (mut epoch, mut users, mut version) = (0, self.clients.guard.epoch(), 0);
+        hub.write().is_serving = true;
         loop {
             if epoch != self.map.epoch() {
                 epoch = self.map.epoch();
@@ -88,6 +94,7 @@ impl Driver {
                 // Each connection checks its permissions when it wakes.
                 hub.each_subscriber(|mailbox| mailbox.bell.ring());
             }
+            tasks.notifier.iter().for_each(Notifier::follow_leaders);
             let has_positions = tasks.shards.values().all(|(cursor, _)| cursor.after.get().is_some())
                 && tasks.notifier.as_ref().is_none_or(|notifier| notifier.is_ready.get());
             {
@@ -99,10 +106,12 @@ impl Driver {
                 }
                 if needed_at.elapsed() >= LINGER || self.clients.is_draining() {
                     (state.is_following, state.notified_epoch, state.peers) = (false, 0, BTreeMap::new());
+                    (state.is_serving, state.led) = (false, None);
                     return state.note_progress();
                 }
                 state.is_following = has_positions || (state.is_following && state.notified_epoch == epoch);
                 if has_positions && std::mem::replace(&mut state.notified_epoch, epoch) != epoch {
+                    state.peers.values_mut().for_each(|peer| peer.note(&[]));
                     state.note_progress();
                 }
             }
@@ -123,7 +132,13 @@ impl Driver {
             }
             let parent = below.filter(|_| !is_start);
             let after = Cell::new(parent.is_some().then_some(BIRTH));
-            let cursor = Rc::new(Cursor { gateway: Gateway::new(self.clone()), shard, slot, after });
+            let cursor = Rc::new(Cursor {
+                gateway: Gateway::new(self.clone()),
+                shard,
+                slot,
+                after,
+                moved: Bell::default(),
+            });
             let task = glommio::spawn_local(cursor.clone().follow(parent));
             tasks.shards.insert(slot, (cursor, task));
         }
@@ -131,11 +146,30 @@ impl Driver {
         if tasks.notifier.as_ref().is_none_or(|notifier| notifier.flags != flags) {
             tasks.notifier = Some(Notifier::start(Gateway::new(self.clone()), flags, tasks.notifier.take()));
         }
+        let cursors = tasks.shards.values().map(|(cursor, _)| cursor.clone()).collect();
+        let notified = tasks.notifier.as_ref().expect("it has just started").waiter();
+        tasks.catching_up = Some(glommio::spawn_local(catch_up(hub.clone(), cursors, notified)));
         tasks.nodes.retain(|id, _| map.node(*id).is_some());
         hub.write().peers.retain(|id, _| map.node(*id).is_some());
         for node in map.nodes.iter().filter(|node| node.id != self.config.node.id) {
             tasks.nodes.entry(node.id).or_insert_with(|| self.report_subscriptions(node.id));
         }
+    }
+}
+
+/// Serves [`Hub::caught_up`]. The calls that gather during one round share the next.
+async fn catch_up(hub: Arc<Hub>, cursors: Vec<Rc<Cursor>>, notified: impl AsyncFn()) {
+    loop {
+        let asked = hub.read().asked;
+        if asked == hub.read().served {
+            hub.hurry.rung().await;
+            continue;
+        }
+        let all = cursors.iter().cloned().map(|cursor| async move { cursor.caught_up().await });
+        futures_lite::future::zip(executor::together(all), notified()).await;
+        let mut state = hub.write();
+        state.served = asked;
+        state.note_progress();
     }
 }
 
@@ -175,6 +209,7 @@ impl Cursor {
                         glommio::executor().yield_if_needed().await;
                     }
                     self.after.set(Some(through));
+                    self.moved.ring();
                 }
                 Fetched::Gap => {
                     tracing::warn!(
@@ -188,22 +223,25 @@ impl Cursor {
         }
     }
 
-    /// Waits until the messages that the shard has now are delivered.
+    /// Waits until the messages that the shard has now are delivered, or their subscribers are closed.
     async fn caught_up(&self) {
-        let mut end = None;
-        while let Some(after) = self.after.get()
-            && let Fetched::Messages(_, messages, _) = self.fetch(Some(after), 0).await
-            && !messages.is_empty()
-        {
-            if end.is_none()
-                && let Fetched::Messages(now, ..) = self.fetch(None, 0).await
-            {
-                end = Some(now);
+        let end = loop {
+            if let Fetched::Messages(now, ..) = self.fetch(None, 0).await {
+                break now;
             }
-            if self.after.get() >= end {
+        };
+        while let after = self.after.get()
+            && after < Some(end)
+        {
+            // The position of an idle shard is old, because its leader holds the request.
+            if let Fetched::Messages(through, messages, lost) = self.fetch(after, 0).await
+                && (after.is_some() && through >= end && messages.is_empty() && lost.is_empty())
+            {
                 return;
             }
-            glommio::timer::sleep(RETRY_PAUSE).await;
+            if self.after.get() == after {
+                executor::within(RETRY_PAUSE, self.moved.rung()).await;
+            }
         }
     }
 

@@ -76,6 +76,17 @@ fn counts_follow_the_reports_of_a_node() {
 }
 
 #[test]
+fn reports_show_which_notifications_a_node_follows() {
+    let (from, to) = (sender(), Hub::default());
+    subscriber(&from, 1, &[named(Topic::Pattern, "__key*")]);
+    for (epoch, lags) in [(6, true), (7, false)] {
+        from.write().notified_epoch = epoch;
+        assert!(report(&from, &to));
+        assert_eq!(to.read().remote[&1].lags(7), lags);
+    }
+}
+
+#[test]
 fn lost_report_or_restart_begins_a_new_stream() {
     let (from, to) = (sender(), Hub::default());
     subscriber(&from, 1, &[named(Topic::Channel, "a")]);

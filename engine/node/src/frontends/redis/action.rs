@@ -255,7 +255,6 @@ impl Task {
         match self {
             Task::Flush { .. } => true,
             Task::Script(task) => task.writes(),
-            Task::Keyless(call) => call.touches.write,
             _ => false,
         }
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use net::resp::{Value, Version};
 
 use super::Action;
-use super::session::{Node, Session, is_subscription};
+use super::session::{Node, Replies, Session, is_subscription};
 use super::values::number;
 use crate::driver::messages::{CHANNEL_BYTES_MAX, Letter, PATTERN_BYTES_MAX, Topic};
 use crate::machine::redis::table::CommandSpec;
@@ -134,7 +134,8 @@ impl Session {
             "punsubscribe" => Action::PubSub(Change::Unsubscribe(Topic::Pattern, names())),
             "sunsubscribe" => Action::PubSub(Change::Unsubscribe(Topic::ShardChannel, names())),
             "reset" => {
-                self.reset(node);
+                // The connection resets the rest when it has sent the earlier messages, to this user and in this protocol.
+                self.replies = Replies::All;
                 Action::PubSub(Change::Reset)
             }
             // In RESP3, a client can tell messages from replies.

@@ -258,7 +258,8 @@ impl Session {
         }
         let args = if spec.name == "restore" { restorable(args) } else { args };
         if let Some(tracking) = &mut self.tracking {
-            tracking.note(spec, &args, self.transaction.is_some());
+            let namespace = self.transaction.as_ref().and_then(|it| it.selected).unwrap_or(self.namespace);
+            tracking.note(spec, &args, (self.space, namespace), self.transaction.is_some());
         }
         if self.transaction.is_some() {
             match &spec.name[..] {

@@ -1,20 +1,27 @@
 //! Client tracking: `CLIENT TRACKING` and `CLIENT CACHING`, and the keys that a session's commands put into its cache.
 //!
 //! ```text
-//!   changes of all shards ─▶ socket/tasks/invalidations ─▶ Table ─▶ Notices of a connection ─▶ socket/connection/tracking
+//!   changes of all shards ─▶ socket/tasks/invalidations ─▶ Table ─▶ Notices ─▶ Cache ─▶ socket/connection/tracking
 //! ```
 //!
-//! Invariant: a key is in the table before it is read. So each later change gives an invalidation, or the whole cache gets one.
+//! Invariant: a key is in the table before it is read. So each later change gives an invalidation, or the connection ends.
 
+mod cache;
 mod table;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
+use net::map::SlotRange;
 use net::resp::Value;
 
 use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer, is_about_scripts};
 use super::values::{bulk, number};
+use crate::machine::directive::Space;
 use crate::machine::redis::table::{self as commands, CommandFlags, CommandSpec};
-pub(super) use table::{Notice, Notices, Table};
+pub(super) use cache::{Cache, Client};
+use table::KEY_BYTES;
+pub(super) use table::{Change, Notice, Notices, START_MAX, Table};
 
 /// Limit on the prefixes of a connection, with [`PREFIX_BYTES`] more for each. Each change is compared with all of them.
 const PREFIXES_BYTES_MAX: usize = 64 << 10;
@@ -38,11 +45,57 @@ pub(super) struct Tracking {
     /// True if `CLIENT CACHING` came just before the next command or transaction.
     is_exception: bool,
     pub is_redirect_broken: bool,
-    /// The keys that the command or transaction which starts next puts into the cache, and those that it writes.
-    reads: Vec<Bytes>,
-    writes: Vec<Bytes>,
+    /// The keys of the command or transaction that starts next.
+    keys: Keys,
+}
+
+/// The keys of a command or a transaction.
+#[derive(Debug, Default)]
+pub(crate) struct Keys {
+    /// Those that it puts into the cache, and those that it may write.
+    pub reads: BTreeSet<Bytes>,
+    pub writes: BTreeSet<Bytes>,
     /// The memory of both.
-    key_bytes: usize,
+    pub bytes: usize,
+    /// True if it may write other keys too.
+    pub has_undeclared: bool,
+    /// The owner slots in which it may write, unless that is anywhere.
+    pub slots: BTreeSet<u16>,
+    pub is_anywhere: bool,
+    pub is_flush: bool,
+    pub is_blocking: bool,
+}
+
+impl Keys {
+    pub fn may_write_in(&self, slots: SlotRange) -> bool {
+        self.is_anywhere || self.slots.range(slots.first..=slots.last).next().is_some()
+    }
+
+    fn add(&mut self, spec: &CommandSpec, args: &[Bytes], (space, namespace): (Space, u8), is_cached: bool) {
+        let (is_script, is_read_only) = (is_about_scripts(spec), spec.flags.contains(CommandFlags::READONLY));
+        let is_write = match is_script {
+            true => !spec.name.contains('|') && !spec.name.ends_with("_ro"),
+            false => spec.flags.contains(CommandFlags::WRITE),
+        };
+        let mut has_keys = false;
+        for key in commands::keys(spec, args).into_iter().flatten() {
+            has_keys = true;
+            let is_read = is_cached && (is_script || is_read_only);
+            for (is_used, all) in [(is_read, &mut self.reads), (is_write, &mut self.writes)] {
+                if is_used && all.insert(Bytes::copy_from_slice(key)) {
+                    self.bytes += KEY_BYTES + key.len();
+                }
+            }
+            self.slots.extend(is_write.then(|| space.owner_slot(namespace, key)));
+        }
+        if is_write {
+            let fixed = space.fixed_slot(namespace).filter(|_| is_script);
+            self.slots.extend(fixed);
+            self.has_undeclared |= is_script || !has_keys;
+            self.is_anywhere |= (!has_keys && fixed.is_none()) || matches!(&spec.name[..], "move" | "copy");
+            self.is_flush |= matches!(&spec.name[..], "flushall" | "flushdb");
+        }
+    }
 }
 
 impl Options {
@@ -120,8 +173,14 @@ impl Options {
 
 impl Tracking {
     /// Takes note of a permitted command, before it runs or is queued.
-    pub fn note(&mut self, spec: &CommandSpec, args: &[Bytes], is_in_transaction: bool) {
-        let Options { is_opt_in, is_opt_out, skips_own, .. } = self.options;
+    pub fn note(
+        &mut self,
+        spec: &CommandSpec,
+        args: &[Bytes],
+        database: (Space, u8),
+        is_in_transaction: bool,
+    ) {
+        let Options { is_opt_in, is_opt_out, .. } = self.options;
         let is_cached = if is_opt_in { self.is_exception } else { !(is_opt_out && self.is_exception) };
         let ends = if is_in_transaction {
             ["exec", "discard"].contains(&&spec.name[..])
@@ -129,31 +188,26 @@ impl Tracking {
             spec.name != "multi"
         };
         self.is_exception &= !ends || spec.name.starts_with("client|");
-        let is_read = spec.flags.contains(CommandFlags::READONLY) || is_about_scripts(spec);
-        let noted = match spec.flags.contains(CommandFlags::WRITE) {
-            true if skips_own => &mut self.writes,
-            false if is_cached && is_read => &mut self.reads,
-            _ => return,
-        };
-        for key in commands::keys(spec, args).into_iter().flatten() {
-            self.key_bytes += PREFIX_BYTES + key.len();
-            noted.push(Bytes::copy_from_slice(key));
-        }
+        self.keys.add(spec, args, database, is_cached);
     }
 
-    /// Takes the keys that were noted: those to cache, and those that are written.
-    pub(crate) fn take_keys(&mut self) -> [Vec<Bytes>; 2] {
-        self.key_bytes = 0;
-        [&mut self.reads, &mut self.writes].map(std::mem::take)
+    /// Takes the keys that were noted.
+    pub(crate) fn take_keys(&mut self) -> Keys {
+        std::mem::take(&mut self.keys)
     }
 
     /// Returns the memory of its keys and prefixes.
     pub fn bytes(&self) -> usize {
-        self.key_bytes + self.options.prefixes.iter().map(|it| PREFIX_BYTES + it.len()).sum::<usize>()
+        self.keys.bytes + self.options.prefixes.iter().map(|it| PREFIX_BYTES + it.len()).sum::<usize>()
     }
 }
 
 impl Session {
+    /// True if the session tracks keys with `BCAST`.
+    pub(super) fn is_broadcast(&self) -> bool {
+        self.tracking.as_ref().is_some_and(|it| it.options.is_broadcast)
+    }
+
     /// Answers a subcommand of `CLIENT` about tracking.
     pub(super) fn tracking_command(&mut self, subcommand: &str, args: &[Bytes], node: &dyn Node) -> Value {
         let redirect =
@@ -197,7 +251,8 @@ impl Session {
             b"off" => self.stop_tracking(node),
             b"on" => {
                 let options = options.after(self.tracking.as_ref().map(|it| &it.options))?;
-                node.registry().tracking.enter(&self.row, self.space, &options);
+                // A transaction cannot wait for the watch.
+                node.registry().tracking.enter(&self.row, self.space, &options, self.last_command != "exec");
                 self.row.set_tracking(Some(options.redirect.unwrap_or(0)));
                 self.tracking.get_or_insert_default().options = options;
             }

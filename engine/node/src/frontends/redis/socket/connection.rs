@@ -109,7 +109,7 @@ struct Connection {
     habit: Habit,
     subscribed: Option<Box<pubsub::Subscribed>>,
     monitor: Option<Box<monitor::Monitor>>,
-    cache: Option<Box<tracking::Cache>>,
+    tracked: Option<Box<tracking::Tracked>>,
     /// Number of commands that were in progress, and have ended.
     ended: u64,
     /// The number of the node's cores, and the one that the connection needs.
@@ -184,7 +184,7 @@ impl Connection {
             habit: Habit::default(),
             subscribed: None,
             monitor: None,
-            cache: None,
+            tracked: None,
             ended: 0,
             phase: Phase::Open,
         }
@@ -213,9 +213,10 @@ impl Connection {
         if commands < STARTED_MAX || self.input.is_empty() || self.lanes.have_full_batch() {
             self.lanes.send(cx, room, needed);
         }
+        let has_notices =
+            (self.tracked.is_some() || self.session.row.notices.has_any()) && self.poll_notices();
         let has_collected = self.collect(cx);
         self.watch_client(cx);
-        let has_notices = (self.cache.is_some() || self.session.row.notices.has_any()) && self.poll_notices();
         let has_more = [self.poll_messages(cx), self.poll_monitor(cx), has_notices].contains(&true);
         let was_full = has_more || self.output_room() == 0;
         let has_sent = self.flush(cx);
@@ -256,7 +257,7 @@ impl Connection {
         let started = self.held_bytes + self.session.held_bytes();
         let replies = self.built_bytes.get() + self.lanes.reply_bytes() + self.output.memory_bytes();
         let messages = self.subscribed.as_ref().map_or(0, |it| it.bytes() + self.session.subscriber.bytes());
-        let is_tracking = self.cache.is_some() || self.session.row.notices.has_any();
+        let is_tracking = self.tracked.is_some() || self.session.row.notices.has_any();
         let messages = messages + if is_tracking { self.tracking_bytes() } else { 0 };
         self.memory.set(received + waiting + started + replies + messages + self.stream.memory_bytes());
         if commands > 0 {
@@ -395,7 +396,8 @@ impl Connection {
             Action::Call(_) | Action::Amended(..) | Action::Calls(..) | Action::Execute(Some(_), ..) => {
                 self.lanes.admits()
             }
-            Action::Read(_) | Action::Watch(..) | Action::Task(_) | Action::Block(_) | Action::PubSub(_) => {
+            Action::PubSub(change) => self.under_way.is_empty() && !self.needs_last_messages(change),
+            Action::Read(_) | Action::Watch(..) | Action::Task(_) | Action::Block(_) => {
                 self.under_way.is_empty()
             }
         }
@@ -513,6 +515,12 @@ impl Connection {
                     timeout_ms.map(Duration::from_millis),
                 ))
             }
+            Task::Keyless(call) => {
+                if call.touches.write {
+                    self.written.note_all();
+                }
+                Box::pin(tasks::scripts::run_keyless(server, *call, self.lanes.receipts.clone()))
+            }
             task => {
                 if task.writes() {
                     self.written.note_all();
@@ -536,12 +544,14 @@ impl Connection {
         if self.alone && (self.poll_blocking(cx).is_pending() || self.poll_change(cx).is_pending()) {
             return false;
         }
-        while self.output_room() > 0
+        while (self.tracked.is_none() || self.may_reply(cx))
+            && self.output_room() > 0
             && let Some(entry) = self.under_way.front_mut()
         {
             let Some(replies) = self.lanes.take(entry.calls) else { break };
             let Poll::Ready(reply) = entry.work.poll(cx, replies, &mut self.session) else { break };
             let entry = self.under_way.pop_front().expect("just looked at");
+            self.ended += 1;
             self.held_bytes -= entry.bytes;
             self.alone = false;
             self.built_bytes.set(0);
@@ -556,7 +566,6 @@ impl Connection {
             }
         }
         self.waits_for_client = !self.under_way.is_empty() && self.output_room() == 0;
-        self.ended += u64_of(before - self.under_way.len());
         self.under_way.len() < before
     }
 

@@ -15,7 +15,6 @@
 
 mod batches;
 mod order;
-mod own_entries;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -30,14 +29,13 @@ use super::answers::{Answered, answered, each, failed, of_transaction, refused, 
 use crate::convert::LONG_STRING;
 use crate::core::ReadStart;
 use crate::driver::BatchTime;
-use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED, needs_patience};
+use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED, Receipts, needs_patience};
 use crate::frontends::redis::batch::{Form, has_command};
 use crate::frontends::redis::{Call, batch, scripts};
 use crate::machine::early::MixedBatch;
 use crate::machine::polls::{self, Polls};
 use crate::width::u64_of;
 use order::Fence;
-use own_entries::OwnEntries;
 
 /// Limit on the expected replies of one batch of reads.
 const BATCH_REPLY_BYTES_MAX: usize = 1 << 20;
@@ -57,6 +55,8 @@ pub(super) struct Lanes {
     /// The epoch of the map that assigned the calls to their lanes.
     epoch: u64,
     replies: Replies,
+    /// Set while the connection tracks keys.
+    pub receipts: Option<Receipts>,
 }
 
 struct Lane {
@@ -75,6 +75,7 @@ struct Lane {
     alone: usize,
     /// True if the last request was a `GET` that this node could not answer at once.
     has_missed: bool,
+    receipts: Option<Receipts>,
 }
 
 /// A request in flight.
@@ -102,7 +103,6 @@ struct Replies {
     /// Number of further calls that are refused as busy.
     to_shed: usize,
     polls: Polls,
-    own_entries: Option<Box<OwnEntries>>,
 }
 
 impl Replies {
@@ -127,7 +127,7 @@ impl Replies {
 
 impl Lanes {
     pub fn new(server: Rc<RedisServer>, mode: Mode) -> Lanes {
-        Lanes { server, mode, busy: Vec::new(), epoch: 0, replies: Replies::default() }
+        Lanes { server, mode, busy: Vec::new(), epoch: 0, replies: Replies::default(), receipts: None }
     }
 
     /// Returns the size of the replies that are not taken yet.
@@ -169,11 +169,8 @@ impl Lanes {
         // The map may have changed while the command waited.
         self.epoch = self.server.gateway.epoch();
         call.shard = self.server.gateway.shard_of_slot(call.slot);
-        if let Some(own) = &mut self.replies.own_entries {
-            own.on_call(self.replies.first + u64_of(self.replies.places.len()), &call);
-        }
         let at = self.busy.iter().position(|lane| lane.shard == call.shard).unwrap_or_else(|| {
-            self.busy.push(Lane::new(call.shard));
+            self.busy.push(Lane { receipts: self.receipts.clone(), ..Lane::new(call.shard) });
             self.busy.len() - 1
         });
         self.busy[at].push(self.replies.first + u64_of(self.replies.places.len()), call);
@@ -292,9 +289,9 @@ impl Lanes {
         Some(places.drain(..count).flatten())
     }
 
-    /// Returns the entries of the latest writes. They are recorded while this is set.
-    pub(crate) fn own_entries(&mut self) -> &mut Option<Box<OwnEntries>> {
-        &mut self.replies.own_entries
+    /// Returns the number of the next calls that have their replies.
+    pub fn answered(&self) -> usize {
+        self.replies.places.iter().take_while(|it| it.is_some()).count()
     }
 
     /// Frees the memory of a long pipeline that has ended.
@@ -310,7 +307,7 @@ impl Lanes {
         if !self.busy.iter().flat_map(|lane| &lane.queue).any(|(_, call)| call.touches.write) {
             return Poll::Ready(());
         }
-        let ready = self.replies.places.iter().take_while(|it| it.is_some()).count();
+        let ready = self.answered();
         if ready > 0 {
             drop(self.take(ready));
             cx.waker().wake_by_ref();
@@ -332,6 +329,7 @@ impl Lane {
             tried: None,
             alone: 0,
             has_missed: false,
+            receipts: None,
         }
     }
 
@@ -383,6 +381,9 @@ impl Lane {
     /// Starts a request for the first calls.
     fn call(&self, server: &RedisServer, time: &BatchTime, mode: Mode, op: Op) -> gateway::Call {
         let (_, first) = &self.queue[0];
+        if let Some(receipts) = &self.receipts {
+            return server.gateway.call_for_receipt(receipts, mode, first.namespace, first.shard, op);
+        }
         match needs_patience(&op) {
             true => server.gateway.call_patiently(mode, first.namespace, first.shard, op),
             false => server.gateway.call_in_batch(time, mode, first.namespace, first.shard, op),
@@ -395,11 +396,6 @@ impl Lane {
         let Poll::Ready(result) = Pin::new(&mut sent.call).poll(cx) else { return false };
         let Sent { count, form, waiting, expected_bytes, is_poll, .. } = *sent;
         self.sent = None;
-        if let Some(own) = &mut replies.own_entries
-            && let (None, Ok(answer), Form::Whole | Form::Marked | Form::Mixed) = (&self.tried, &result, form)
-        {
-            own.on_answer(self.queue.range(..count).map(|(number, _)| *number), answer);
-        }
         match (self.tried.take(), &result) {
             (Some(_), Ok(answer @ Answer::Executed { replies: Some(_), .. })) => {
                 replies.polls.on_answer(answer, true)

@@ -2,11 +2,11 @@
 
 mod databases;
 mod flush;
-mod invalidations;
+pub(super) mod invalidations;
 mod keyspace;
 mod prefixed;
 mod readiness;
-mod scripts;
+pub(super) mod scripts;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -85,13 +85,12 @@ pub(super) async fn run(
         Task::Flush { namespace } => Ok(tasks.flush(namespace).await),
         Task::Keyspace { text } => tasks.keyspace(Space::Sharded, text).await,
         Task::Users(ops) => tasks.change_users(ops, user).await,
-        Task::Wait { .. } => unreachable!("the connection knows what it has written"),
+        Task::Wait { .. } | Task::Keyless(_) => unreachable!("the connection knows what it has written"),
         Task::Sleep { ms } => {
             glommio::timer::sleep(Duration::from_millis(ms)).await;
             Ok(Value::OK)
         }
         Task::Script(task) => Ok(scripts::run(tasks.server, tasks.cluster, task).await),
-        Task::Keyless(call) => Ok(scripts::run_keyless(tasks.server, *call).await),
         Task::AwaitTracking => Ok(invalidations::await_watch(&tasks.server.registry).await),
     };
     result.unwrap_or_else(|error| error)

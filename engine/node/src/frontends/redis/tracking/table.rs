@@ -1,44 +1,66 @@
-//! The keys that the clients of a node cache, and the invalidations that wait for each. All cores share them.
+//! The keys that the clients of a node cache, and the notices that wait for each. All cores share them.
 //!
-//! As in Redis, a key has no database here, and leaves the table with its invalidation. The keys of a client that has gone stay
-//! until then too. A full table invalidates some keys although they have not changed.
+//! As in Redis, a key has no database here. Its connection removes it when it sends the invalidation. The keys of a client that has
+//! gone stay until their next change. A full table invalidates some keys although they have not changed.
+//!
+//! Invariant: a key leaves the table in any other way only with a [`Notice::Dropped`]. So the node can always name a client's keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use net::keys::changes::Mark;
+use net::map::SlotRange;
 
 use super::Options;
 use crate::driver::messages::Bell;
+use crate::driver::messages::progress::Progress;
 use crate::frontends::redis::Row;
 use crate::lock;
 use crate::machine::directive::Space;
 use crate::machine::early::hash;
 use crate::width::{u64_of, usize_of};
 
+/// Time for which `CLIENT TRACKING ON` waits for the watch.
+pub(crate) const START_MAX: Duration = Duration::from_secs(2);
 /// The keys are in so many parts, each with a lock.
 const PARTS: usize = 32;
 /// Memory of a key in the table or in a notice, in addition to its bytes.
-const KEY_BYTES: usize = 128;
-/// Limit on the notices of a connection. Beyond it, its whole cache is invalidated instead.
-const NOTICES_BYTES_MAX: usize = 1 << 20;
+pub(super) const KEY_BYTES: usize = 128;
+/// Limit on the notices of a connection, as on the messages of a subscriber. Beyond it, the connection is closed.
+pub(super) const NOTICES_BYTES_MAX: usize = 32 << 20;
+/// A connection with more notices gets only one further notice for each key.
+const BEHIND_BYTES: usize = 256 << 10;
 /// A connection that cannot take its notices is woken whenever they have grown by this much, so that it counts them.
 const NOTICES_STEP_BYTES: usize = 16 << 10;
 /// A part remembers only so much of the key that it has dropped, which is no longer counted.
 const DROPPED_BYTES_MAX: usize = 256;
 
+/// The change of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub key: Bytes,
+    pub namespace: u8,
+    /// The owner slot.
+    pub slot: u16,
+    /// The index of its log entry, and the slots of its shard. `None` for an expiry, which is no client's write.
+    pub entry: Option<(u64, SlotRange)>,
+}
+
 /// Something that a connection must look at.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Notice {
-    /// The log entry with this index has changed a key; with 0, the table has dropped it.
-    Changed(Bytes, u64),
-    /// Any key may have changed.
+    Changed(Change),
+    /// The table no longer has this key.
+    Dropped(Bytes),
+    /// For `BCAST`: a database was flushed.
+    Flushed,
+    /// The node cannot name the keys that may have changed, so the connection must end.
     Lost,
-    /// The node does not follow the changes, so whatever was cached since the last such notice may be stale.
-    Blind,
     /// Another connection wants this one to send its invalidation: of some keys, or of all.
     Redirected(Option<Vec<Bytes>>),
     /// The connection has had no command for `idle-timeout`.
@@ -49,7 +71,7 @@ impl Notice {
     /// Returns its memory.
     pub fn bytes(&self) -> usize {
         match self {
-            Notice::Changed(key, _) => KEY_BYTES + key.len(),
+            Notice::Changed(Change { key, .. }) | Notice::Dropped(key) => KEY_BYTES + key.len(),
             Notice::Redirected(Some(keys)) => keys.iter().map(|key| KEY_BYTES + key.len()).sum(),
             _ => KEY_BYTES,
         }
@@ -78,18 +100,24 @@ impl Notices {
         lock(&self.state).1
     }
 
+    /// True if the connection must end.
+    pub fn are_lost(&self) -> bool {
+        lock(&self.state).0.first() == Some(&Notice::Lost)
+    }
+
     pub fn put(&self, notice: Notice) {
         let (notices, bytes, waker) = &mut *lock(&self.state);
+        if notices.first() == Some(&Notice::Lost) {
+            return;
+        }
         let steps = *bytes / NOTICES_STEP_BYTES;
         *bytes += notice.bytes();
-        notices.push(notice);
-        if *bytes > NOTICES_BYTES_MAX {
-            let is_redirected = notices.iter().any(|it| matches!(it, Notice::Redirected(_)));
-            *notices =
-                [Notice::Lost].into_iter().chain(is_redirected.then_some(Notice::Redirected(None))).collect();
-            *bytes = 0;
+        let is_lost = notice == Notice::Lost || *bytes > NOTICES_BYTES_MAX;
+        match is_lost {
+            true => (*notices, *bytes) = (vec![Notice::Lost], 0),
+            false => notices.push(notice),
         }
-        if !self.has_any.swap(true, Ordering::AcqRel) || *bytes / NOTICES_STEP_BYTES != steps {
+        if !self.has_any.swap(true, Ordering::AcqRel) || is_lost || *bytes / NOTICES_STEP_BYTES != steps {
             waker.iter().for_each(Waker::wake_by_ref);
         }
     }
@@ -113,9 +141,17 @@ struct Part {
     dropped: Cached,
 }
 
+#[derive(Debug)]
+struct Client {
+    row: Arc<Row>,
+    is_broadcast: bool,
+    /// Until then, it waits for the start of the watch, and has missed nothing.
+    waits_until: Option<Instant>,
+}
+
 #[derive(Debug, Default)]
 struct Clients {
-    all: BTreeMap<u64, (Arc<Row>, Options)>,
+    all: BTreeMap<u64, Client>,
     prefixes: BTreeMap<(Space, Bytes), BTreeSet<u64>>,
 }
 
@@ -124,34 +160,61 @@ struct Clients {
 pub(crate) struct Table {
     clients: Mutex<Clients>,
     parts: [Mutex<Part>; PARTS],
-    /// True while the node gets every change.
-    pub is_following: AtomicBool,
+    /// How far the changes have become notices.
+    pub progress: Arc<Progress>,
     /// Rings for each new client.
     pub demand: Bell,
 }
 
 impl Part {
-    fn remove(&mut self, cached: &Cached) {
-        self.bytes -= if self.keys.remove(cached) { KEY_BYTES + cached.1.len() } else { 0 };
+    fn remove(&mut self, cached: &Cached) -> bool {
+        let was_there = self.keys.remove(cached);
+        self.bytes -= if was_there { KEY_BYTES + cached.1.len() } else { 0 };
+        was_there
+    }
+
+    fn clients_of(&self, space: Space, key: &Bytes) -> impl Iterator<Item = u64> {
+        self.keys.range((space, key.clone(), 0)..=(space, key.clone(), u64::MAX)).map(|(.., id)| *id)
+    }
+}
+
+impl Clients {
+    fn tell(&self, id: u64, notice: Notice) {
+        if let Some(client) = self.all.get(&id) {
+            client.row.notices.put(notice);
+        }
+    }
+
+    /// Returns the clients with a prefix of a key.
+    fn of_prefixes(&self, space: Space, key: &[u8]) -> impl Iterator<Item = u64> {
+        let matching =
+            self.prefixes.iter().filter(move |((of, prefix), _)| *of == space && key.starts_with(prefix));
+        matching.flat_map(|(_, ids)| ids).copied()
     }
 }
 
 impl Table {
-    /// Adds a client, or replaces its options.
-    pub(super) fn enter(&self, row: &Arc<Row>, space: Space, options: &Options) {
+    /// Adds a client, or replaces its options. It `waits` if it gets its reply only when the node follows the changes.
+    pub(super) fn enter(&self, row: &Arc<Row>, space: Space, options: &Options, waits: bool) {
         let mut clients = lock(&self.clients);
         for prefix in &options.prefixes {
             clients.prefixes.entry((space, prefix.clone())).or_default().insert(row.id);
         }
-        clients.all.insert(row.id, (row.clone(), options.clone()));
+        let waits_until = (waits && !self.progress.is_following()).then(|| Instant::now() + START_MAX);
+        let client = Client { row: row.clone(), is_broadcast: options.is_broadcast, waits_until };
+        clients.all.entry(row.id).or_insert(client);
         self.demand.ring();
     }
 
     pub fn leave(&self, id: u64) {
         let mut clients = lock(&self.clients);
-        if clients.all.remove(&id).is_some_and(|(_, options)| options.is_broadcast) {
+        if clients.all.remove(&id).is_some_and(|client| client.is_broadcast) {
             clients.prefixes.retain(|_, ids| !(ids.remove(&id) && ids.is_empty()));
         }
+    }
+
+    pub fn has_clients(&self) -> bool {
+        !lock(&self.clients).all.is_empty()
     }
 
     /// Returns the numbers of clients, of their keys, and of their prefixes.
@@ -174,44 +237,63 @@ impl Table {
             dropped.push(cached);
         }
         drop(part);
-        for (_, key, id) in dropped {
-            lock(&self.clients)
-                .all
-                .get(&id)
-                .into_iter()
-                .for_each(|it| it.0.notices.put(Notice::Changed(key.clone(), 0)));
-        }
+        dropped.into_iter().for_each(|(_, key, id)| lock(&self.clients).tell(id, Notice::Dropped(key)));
     }
 
-    /// Tells the clients of a key that the entry with this index has changed it.
-    pub(crate) fn on_change(&self, space: Space, key: &[u8], index: u64) {
-        let (key, clients) = (Bytes::copy_from_slice(key), lock(&self.clients));
-        let mut part = lock(self.part(&key));
-        let cached = part.keys.range((space, key.clone(), 0)..=(space, key.clone(), u64::MAX));
-        let mut ids = Vec::from_iter(cached.map(|(.., id)| *id));
-        // A client that is not told of its own write keeps its key.
-        for id in ids.iter().filter(|id| clients.all.get(id).is_none_or(|(_, options)| !options.skips_own)) {
-            part.remove(&(space, key.clone(), *id));
+    /// Removes the key of a client. Returns true if it was there.
+    pub fn remove(&self, id: u64, space: Space, key: &Bytes) -> bool {
+        lock(self.part(key)).remove(&(space, key.clone(), id))
+    }
+
+    /// True if any client may cache this key.
+    pub fn is_cached(&self, space: Space, key: &Bytes) -> bool {
+        let is_read = lock(self.part(key)).clients_of(space, key).next().is_some();
+        is_read || lock(&self.clients).of_prefixes(space, key).next().is_some()
+    }
+
+    /// Tells the clients of a key that it has changed.
+    pub(crate) fn on_change(&self, space: Space, change: &Change) {
+        let (key, clients) = (&change.key, lock(&self.clients));
+        let mut part = lock(self.part(key));
+        for id in Vec::from_iter(part.clients_of(space, key)) {
+            match clients.all.get(&id) {
+                // It has read the key before it switched to `BCAST`.
+                Some(Client { is_broadcast: true, .. }) | None => _ = part.remove(&(space, key.clone(), id)),
+                Some(Client { row, .. }) if row.notices.bytes() > BEHIND_BYTES => {
+                    part.remove(&(space, key.clone(), id));
+                    row.notices.put(Notice::Dropped(key.clone()));
+                }
+                Some(Client { row, .. }) => row.notices.put(Notice::Changed(change.clone())),
+            }
         }
         drop(part);
-        let matching =
-            clients.prefixes.iter().filter(|((of, prefix), _)| *of == space && key.starts_with(prefix));
-        ids.extend(matching.flat_map(|(_, ids)| ids));
-        for (row, _) in ids.iter().filter_map(|id| clients.all.get(id)) {
-            row.notices.put(Notice::Changed(key.clone(), index));
-        }
+        clients.of_prefixes(space, key).for_each(|id| clients.tell(id, Notice::Changed(change.clone())));
     }
 
-    /// Gives a notice to all clients. Returns false if there is none, and then frees the keys.
-    pub(crate) fn tell_all(&self, notice: Option<&Notice>) -> bool {
-        let clients = lock(&self.clients);
-        if let Some(notice) = notice {
-            clients.all.values().for_each(|(row, _)| row.notices.put(notice.clone()));
+    /// Notes that the node follows the changes from these marks on.
+    pub(crate) fn begin(&self, marks: impl IntoIterator<Item = (u16, Mark)>) {
+        let mut clients = lock(&self.clients);
+        clients.all.values_mut().for_each(|client| client.waits_until = None);
+        self.progress.set(marks);
+    }
+
+    /// Drops the keys of one client, or of all, because their changes may be missing. With `BCAST`, a client gets `instead`.
+    pub(crate) fn drop_keys(&self, only: Option<u64>, instead: &Notice) {
+        let is_meant = |id: u64| only.is_none_or(|only| only == id);
+        for part in &self.parts {
+            let (clients, mut part) = (lock(&self.clients), lock(part));
+            let Part { keys, bytes, .. } = &mut *part;
+            for (_, key, id) in keys.extract_if(.., |(.., id)| is_meant(*id)) {
+                *bytes -= KEY_BYTES + key.len();
+                clients.tell(id, Notice::Dropped(key));
+            }
         }
-        if clients.all.is_empty() {
-            self.parts.iter().for_each(|part| *lock(part) = Part::default());
+        let now = Instant::now();
+        for Client { row, is_broadcast, waits_until } in lock(&self.clients).all.values() {
+            if *is_broadcast && is_meant(row.id) && waits_until.is_none_or(|until| until <= now) {
+                row.notices.put(instead.clone());
+            }
         }
-        !clients.all.is_empty()
     }
 
     fn part(&self, key: &[u8]) -> &Mutex<Part> {
@@ -224,6 +306,16 @@ mod tests {
     use super::*;
     use crate::frontends::redis::Registry;
 
+    fn client(table: &Table, options: &Options, waits: bool) -> Arc<Row> {
+        let row = Registry::default().enter(String::new(), String::new(), 0, 0);
+        table.enter(&row, Space::Sharded, options, waits);
+        row
+    }
+
+    fn change(key: &'static str) -> Change {
+        Change { key: key.into(), namespace: 0, slot: 0, entry: None }
+    }
+
     #[test]
     fn table_keeps_nothing_of_a_key_that_is_too_long_for_it() {
         let (table, key) = (Table::default(), Bytes::from(vec![b'k'; 1 << 20]));
@@ -232,14 +324,38 @@ mod tests {
     }
 
     #[test]
-    fn full_table_invalidates_what_it_drops_and_many_notices_become_one() {
-        let (table, row) = (Table::default(), Registry::default().enter(String::new(), String::new(), 0, 0));
-        table.enter(&row, Space::Sharded, &Options::default());
-        let add = |number: u32| table.add(row.id, Space::Sharded, number.to_string().into(), 64 << 10);
-        (0..2_000).for_each(add);
-        let [_, kept, _] = table.counts();
-        assert!(kept < 512 && kept + row.notices.take().len() == 2_000, "{kept}");
-        (2_000..20_000).for_each(add);
-        assert!(row.notices.bytes() <= NOTICES_BYTES_MAX && row.notices.take()[0] == Notice::Lost);
+    fn table_names_each_key_that_it_drops_for_room_or_at_a_gap() {
+        let table = Table::default();
+        let row = client(&table, &Options::default(), false);
+        (0..20_000).for_each(|number| table.add(row.id, Space::Sharded, number.to_string().into(), 64 << 10));
+        assert!(table.counts()[1] < 512);
+        table.drop_keys(None, &Notice::Lost);
+        let name = |notice| if let Notice::Dropped(key) = notice { key } else { panic!("{notice:?}") };
+        let named = BTreeSet::from_iter(row.notices.take().into_iter().map(name));
+        assert_eq!((named.len(), table.counts()[1]), (20_000, 0));
+    }
+
+    #[test]
+    fn hot_key_does_not_fill_the_notices_of_a_slow_client() {
+        let table = Table::default();
+        let row = client(&table, &Options::default(), false);
+        table.add(row.id, Space::Sharded, "hot".into(), 1 << 20);
+        (0..10_000).for_each(|_| table.on_change(Space::Sharded, &change("hot")));
+        assert!(row.notices.bytes() < 2 * BEHIND_BYTES);
+        assert_eq!(row.notices.take().pop(), Some(Notice::Dropped("hot".into())));
+    }
+
+    #[test]
+    fn broadcast_ends_at_a_gap_or_at_the_limit_but_not_before_its_start() {
+        let table = Table::default();
+        let options = Options { is_broadcast: true, prefixes: vec![Bytes::new()], ..Options::default() };
+        let row = client(&table, &options, true);
+        table.drop_keys(None, &Notice::Lost);
+        assert!(!row.notices.has_any());
+        table.begin([]);
+        table.drop_keys(None, &Notice::Lost);
+        assert_eq!(row.notices.take(), [Notice::Lost]);
+        (0..NOTICES_BYTES_MAX / KEY_BYTES).for_each(|_| table.on_change(Space::Sharded, &change("a")));
+        assert_eq!(row.notices.take(), [Notice::Lost]);
     }
 }

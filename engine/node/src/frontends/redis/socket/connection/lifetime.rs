@@ -16,7 +16,6 @@ use super::moving::Packed;
 use super::{Connection, Node, Phase, READ_BYTES_MIN, RedisServer, Session, wall_us};
 use crate::driver::{ConnectionSlot, MeshMessage, Visitor};
 use crate::frontends::redis::Port;
-use crate::frontends::redis::pubsub::Change;
 
 /// A connection is closed after this time without any sign of life from the client's host.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -102,9 +101,7 @@ impl Connection {
     fn stop_waiting(&mut self) {
         (self.blocking, self.monitor) = (None, None);
         self.session.stop_tracking(&*self.server);
-        if self.subscribed.is_some() {
-            self.begin_change(Change::Reset);
-        }
+        self.end_subscriptions();
     }
 
     /// Delivers the remaining replies and closes the connection. After an error message, it waits until the

@@ -2,6 +2,8 @@
 //!
 //! A subscription is confirmed when no later message can be missed, and the other nodes count it. Messages wait until
 //! then, so that none comes before its confirmation. The changes of a pipeline take effect as they arrive, and wait together.
+//!
+//! A confirmed subscription ends only when the mailbox has the messages that were committed before its end arrived.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -13,7 +15,7 @@ use flume::r#async::RecvFut;
 use futures_lite::future::BoxedLocal;
 use net::resp::{Value, Version, encode};
 
-use super::{Action, Connection, Phase, ROUNDS_MAX, Work};
+use super::{Action, Connection, Decided, Phase, ROUNDS_MAX, Work};
 use crate::driver::BatchTime;
 use crate::driver::executor::within;
 use crate::driver::messages::{Mailbox, Scope};
@@ -27,6 +29,9 @@ const ANNOUNCE_MAX: Duration = Duration::from_millis(250);
 /// Messages stay in the mailbox, where subscribers share them, while the connection has this much to send.
 pub(super) const OUTPUT_BYTES_MAX: usize = 128 << 10;
 
+const UNDELIVERED: &str =
+    "CLUSTERDOWN cannot fetch the last messages while a shard has no leader; some may be missing";
+
 /// The state of a connection that has used a command of publish/subscribe.
 pub(super) struct Subscribed {
     mailbox: Arc<Mailbox>,
@@ -39,6 +44,11 @@ pub(super) struct Subscribed {
     changes: VecDeque<Changing>,
     /// The sum of their earlier letters.
     earlier_letters: usize,
+    /// True if it had a subscription at its last confirmation.
+    is_confirmed: bool,
+    /// The wait for the last messages, and true if it has ended since the commands in the input arrived.
+    catching_up: Option<BoxedLocal<bool>>,
+    has_caught_up: bool,
 }
 
 struct Changing {
@@ -58,7 +68,10 @@ impl Subscribed {
 impl Connection {
     /// Begins a change of the subscriptions. Returns its reply if that is not made of confirmations.
     pub(super) fn begin_change(&mut self, change: Change) -> Option<Value> {
-        let (is_added, is_reset) = (matches!(change, Change::Subscribe(..)), matches!(change, Change::Reset));
+        if matches!(change, Change::Reset) {
+            return Some(self.reset());
+        }
+        let is_added = matches!(change, Change::Subscribe(..));
         let (names, confirmations) = self.session.subscriber.apply(change);
         self.session.row.set_subscriptions(self.session.subscriber.counts());
         let subscribed = self.subscribed.get_or_insert_with(|| {
@@ -77,16 +90,15 @@ impl Connection {
                 epoch: 0,
                 changes: VecDeque::new(),
                 earlier_letters: 0,
+                is_confirmed: false,
+                catching_up: None,
+                has_caught_up: false,
             })
         });
         // The user may have lost a channel while the command waited for earlier ones.
         subscribed.epoch = 0;
         let hub = self.server.gateway.node_state().messages.clone();
         let version = hub.change(&subscribed.mailbox, &names, is_added);
-        if is_reset {
-            self.subscribed = None;
-            return Some(Value::Simple("RESET".into()));
-        }
         let limit = Duration::from_millis(self.server.gateway.config().limits.request_timeout_ms);
         let begun = Instant::now();
         let confirmations = Box::pin(async move {
@@ -107,6 +119,55 @@ impl Connection {
         None
     }
 
+    /// Executes the `RESET` of a subscriber.
+    fn reset(&mut self) -> Value {
+        let count = self.subscribed.as_ref().map_or(0, |it| it.mailbox.count());
+        (0..count).for_each(|_| _ = self.take_message(self.session.version()));
+        if self.subscribed.as_ref().is_some_and(|it| it.mailbox.is_closed()) {
+            self.phase = Phase::Broken;
+        }
+        self.end_subscriptions();
+        let trace = std::mem::take(&mut self.session.trace);
+        self.session.reset(&*self.server);
+        self.session.trace = trace;
+        self.decoder.set_authenticated(self.session.is_authenticated());
+        Value::Simple("RESET".into())
+    }
+
+    pub(super) fn end_subscriptions(&mut self) {
+        let Some(subscribed) = self.subscribed.take() else { return };
+        let (names, _) = self.session.subscriber.apply(Change::Reset);
+        self.session.row.set_subscriptions(self.session.subscriber.counts());
+        self.server.gateway.node_state().messages.change(&subscribed.mailbox, &names, false);
+    }
+
+    /// True if a change must wait for the last messages.
+    pub(super) fn needs_last_messages(&self, change: &Change) -> bool {
+        !matches!(change, Change::Subscribe(..))
+            && self.subscribed.as_ref().is_some_and(|it| it.is_confirmed && !it.has_caught_up)
+    }
+
+    /// Fetches the last messages for a change that waits for nothing else.
+    fn poll_last_messages(&mut self, cx: &mut Context<'_>) {
+        let is_needed = matches!(&self.waiting, Some(Decided { action: Action::PubSub(change), .. }) if self.needs_last_messages(change));
+        let Some(subscribed) = self.subscribed.as_mut().filter(|_| is_needed && self.under_way.is_empty())
+        else {
+            return;
+        };
+        let gateway = &self.server.gateway;
+        let wait = subscribed.catching_up.get_or_insert_with(|| {
+            let hub = gateway.node_state().messages.clone();
+            let limit = Duration::from_millis(gateway.config().limits.request_timeout_ms);
+            Box::pin(async move { within(limit, hub.caught_up()).await == Some(true) })
+        });
+        let Poll::Ready(has_caught_up) = wait.as_mut().poll(cx) else { return };
+        (subscribed.catching_up, subscribed.has_caught_up) = (None, has_caught_up);
+        if let Some(waiting) = self.waiting.as_mut().filter(|_| !has_caught_up) {
+            waiting.action = Action::Close(Value::error(UNDELIVERED));
+        }
+        cx.waker().wake_by_ref();
+    }
+
     /// Begins the changes that follow one in progress, and returns their number. Any other command waits.
     pub(super) fn join_changes(&mut self, cx: &mut Context<'_>) -> usize {
         let (mut started, mut rounds) = (0, 0);
@@ -116,11 +177,7 @@ impl Connection {
             && self.is_within_limits()
         {
             match self.decide() {
-                Some(next)
-                    if matches!(
-                        next.action,
-                        Action::PubSub(Change::Subscribe(..) | Change::Unsubscribe(..))
-                    ) =>
+                Some(next) if matches!(&next.action, Action::PubSub(change) if !matches!(change, Change::Reset) && !self.needs_last_messages(change)) =>
                 {
                     self.begin(cx, next, &BatchTime::default());
                     started += 1;
@@ -128,7 +185,10 @@ impl Connection {
                 Some(next) => self.waiting = Some(next),
                 None if self.phase != Phase::Open || rounds == ROUNDS_MAX => break,
                 None => match self.receive(cx) {
-                    Poll::Ready(Ok(())) => rounds += 1,
+                    Poll::Ready(Ok(())) => {
+                        rounds += 1;
+                        self.subscribed.iter_mut().for_each(|it| it.has_caught_up = false);
+                    }
                     Poll::Ready(Err(_)) => self.phase = Phase::Broken,
                     Poll::Pending => break,
                 },
@@ -147,6 +207,8 @@ impl Connection {
             let at = self.under_way.len() - subscribed.changes.len();
             subscribed.changes.pop_front();
             subscribed.earlier_letters -= letters;
+            subscribed.has_caught_up = false;
+            subscribed.is_confirmed = self.session.subscriber.is_active();
             let entry = &mut self.under_way[at];
             entry.silent = confirmations.is_some();
             let (Some(confirmations), version) = (confirmations, entry.version) else {
@@ -168,18 +230,16 @@ impl Connection {
     }
 
     /// Moves messages to the output. Returns true if more of them wait for room there.
+    #[inline]
     pub(super) fn poll_messages(&mut self, cx: &mut Context<'_>) -> bool {
+        self.subscribed.is_some() && self.poll_mailbox(cx)
+    }
+
+    fn poll_mailbox(&mut self, cx: &mut Context<'_>) -> bool {
+        self.poll_last_messages(cx);
         let Some(subscribed) = &mut self.subscribed else { return false };
         while Pin::new(&mut subscribed.news).poll(cx).is_ready() {
             subscribed.news = subscribed.mailbox.news();
-        }
-        // `RESET` has changed the user and the protocol, and is about to end the subscriptions.
-        if self
-            .waiting
-            .as_ref()
-            .is_some_and(|decided| matches!(decided.action, Action::PubSub(Change::Reset)))
-        {
-            return false;
         }
         let epoch = self.server.gateway.guard().epoch();
         let is_new = std::mem::replace(&mut subscribed.epoch, epoch) != epoch;

@@ -1,49 +1,53 @@
-//! Turns the notices of a connection into invalidations.
+//! Turns the notices of a connection into invalidations, at the places that its [`Cache`] chooses.
 //!
-//! A reply may be older than an invalidation that is sent before it. So a key that a command in progress reads is invalidated
-//! again after the reply. With `NOLOOP`, the invalidation of a key that such a command writes waits for the index of its entry.
+//! The reply to a write of a cached key waits until the node has the changes of that write. So its invalidation leaves with the reply,
+//! whichever keys a script has written, and a write without an effect has none.
 
-use std::collections::VecDeque;
-use std::task::Context;
+use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_lite::future::BoxedLocal;
 use net::resp::{Value, Version, encode};
 
 use super::pubsub::OUTPUT_BYTES_MAX;
-use super::{Connection, Decided, Phase};
+use super::{Connection, Decided, Entry, Phase, Work};
 use crate::driver::BatchTime;
-use crate::frontends::redis::Action;
-use crate::frontends::redis::tracking::Notice;
+use crate::driver::gateway::Receipts;
+use crate::frontends::redis::socket::tasks::invalidations::catch_up;
+use crate::frontends::redis::tracking::{Cache, Change, Client, Keys, Notice, Table};
 use crate::frontends::redis::values::{bulk, number, value_bytes};
-use crate::machine::early::hash;
+use crate::frontends::redis::{Action, Session};
 use crate::width::u64_of;
 
-/// Limit on the notices that wait for one command. Beyond it, the whole cache is invalidated.
-const LATER_MAX: usize = 64;
+/// Number of receipts that an idle connection keeps. A later change without one only causes a needless invalidation.
+const IDLE_RECEIPTS: usize = 16;
 
-/// What a connection knows of its client's cache.
+/// The state of a connection that tracks keys.
 #[derive(Default)]
-pub(super) struct Cache {
-    commands: VecDeque<Running>,
-    /// True if the client has read a key since its whole cache was last invalidated.
-    has_keys: bool,
+pub(super) struct Tracked {
+    cache: Cache,
+    receipts: Receipts,
+    /// The last command whose changes have arrived, or will have when the wait has ended.
+    settled: u64,
+    wait: Option<BoxedLocal<()>>,
 }
 
-/// A command in progress, with the hashes of its keys in ascending order.
-struct Running {
-    /// The number of the connection's commands that have ended when this one has.
-    number: u64,
-    reads: Vec<u64>,
-    writes: Vec<u64>,
-    later: Vec<Notice>,
-}
+/// A connection as the client of its cache.
+struct Facts<'a>(&'a Session, &'a Table, &'a Receipts);
 
-impl Running {
-    fn defer(&mut self, notice: &Notice) {
-        if self.later.len() == LATER_MAX {
-            self.later = vec![Notice::Lost];
-        }
-        self.later.push(notice.clone());
+impl Client for Facts<'_> {
+    fn skips_own(&self) -> bool {
+        self.0.tracking.as_ref().is_some_and(|it| it.options.skips_own)
+    }
+
+    fn has_made(&self, Change { key, namespace, entry, .. }: &Change) -> bool {
+        entry.is_some_and(|(index, slots)| self.2.cover(index, slots, *namespace, key))
+    }
+
+    fn forget(&self, key: &Bytes) -> bool {
+        let Facts(session, table, _) = self;
+        session.is_broadcast() || table.remove(session.row.id, session.space, key)
     }
 }
 
@@ -51,121 +55,163 @@ impl Connection {
     /// Like [`Self::begin`], for a session that tracks keys.
     #[cold]
     pub(super) fn begin_tracked(&mut self, cx: &mut Context<'_>, decided: Decided, time: &BatchTime) {
-        let (session, server) = (&mut self.session, &self.server);
+        let (session, table) = (&mut self.session, &self.server.registry.tracking);
+        let is_broadcast = session.is_broadcast();
         let Some(tracking) = session.tracking.as_mut().filter(|_| session.transaction.is_none()) else {
             return self.begin(cx, decided, time);
         };
-        let keys = tracking.take_keys();
-        let [mut reads, mut writes] =
-            keys.each_ref().map(|keys| Vec::from_iter(keys.iter().map(|key| hash(key))));
-        let bytes_max = server.gateway.config().tracking_bytes_max();
-        for key in keys[0].iter().filter(|_| !tracking.options.is_broadcast) {
-            server.registry.tracking.add(session.row.id, session.space, key.clone(), bytes_max);
+        // A discarded transaction or a refused command uses no key.
+        let keys = Some(tracking.take_keys()).filter(|_| !matches!(decided.action, Action::Reply(_)));
+        let keys =
+            Keys { is_blocking: matches!(decided.action, Action::Block(_)), ..keys.unwrap_or_default() };
+        let bytes_max = self.server.gateway.config().tracking_bytes_max();
+        for key in keys.reads.iter().filter(|_| !is_broadcast) {
+            table.add(session.row.id, session.space, key.clone(), bytes_max);
         }
-        if tracking.options.skips_own {
-            self.lanes.own_entries().get_or_insert_default();
-        }
-        // It may wait for ever, and invalidations must not.
-        if matches!(decided.action, Action::Block(_)) {
-            writes.clear();
-        }
+        // The connections of a pool may share one cache.
+        let invalidates =
+            keys.has_undeclared || keys.writes.iter().any(|key| table.is_cached(session.space, key));
+        self.lanes.receipts = Some(self.tracked.get_or_insert_default().receipts.clone());
         let before = self.under_way.len();
         self.begin(cx, decided, time);
-        let cache = self.cache.get_or_insert_default();
-        cache.has_keys |= !reads.is_empty();
-        if self.under_way.len() > before && reads.len() + writes.len() > 0 {
-            reads.sort_unstable();
-            writes.sort_unstable();
-            let number = self.ended + u64_of(self.under_way.len());
-            cache.commands.push_back(Running { number, reads, writes, later: Vec::new() });
+        if let Some(tracked) = &mut self.tracked
+            && self.under_way.len() > before
+            && (invalidates || keys.bytes > 0)
+        {
+            tracked.cache.begin(self.ended + u64_of(self.under_way.len()), keys, invalidates);
         }
+    }
+
+    /// Sends the invalidations that follow the last reply. Returns false if the next reply must wait for its own.
+    #[cold]
+    pub(super) fn may_reply(&mut self, cx: &mut Context<'_>) -> bool {
+        self.take_notices(Vec::new());
+        let Some(tracked) = &mut self.tracked else { return true };
+        let next = self.ended + 1;
+        if next > tracked.settled
+            && tracked.cache.commands().next().is_some_and(|it| it.number == next && it.invalidates)
+        {
+            let work = &mut self.under_way[0].work;
+            if let Work::Task(task) = work {
+                let Poll::Ready(reply) = task.as_mut().poll(cx) else { return false };
+                *work = Work::Reply(reply);
+            }
+            if !self.begin_wait() {
+                return false;
+            }
+        }
+        if let Some(tracked) = &mut self.tracked
+            && let Some(wait) = &mut tracked.wait
+        {
+            if wait.as_mut().poll(cx).is_pending() {
+                return false;
+            }
+            tracked.wait = None;
+            self.take_notices(self.session.row.notices.take());
+        }
+        self.phase != Phase::Broken
+    }
+
+    /// Begins one wait for the changes of all commands that have their answers. Returns false if there are none.
+    fn begin_wait(&mut self) -> bool {
+        let left =
+            |answers: &mut usize, entry: &Entry| answers.checked_sub(entry.calls).map(|it| *answers = it);
+        let last = self.ended + u64_of(self.under_way.iter().scan(self.lanes.answered(), left).count());
+        let Some(tracked) = self.tracked.as_mut().filter(|_| last > self.ended) else { return false };
+        let mut all = Keys::default();
+        for Keys { slots, is_anywhere, .. } in
+            tracked.cache.commands().filter(|it| it.number <= last && it.invalidates).map(|it| &it.keys)
+        {
+            all.slots.extend(slots);
+            all.is_anywhere |= is_anywhere;
+        }
+        let (server, id) = (self.server.clone(), self.session.row.id);
+        tracked.settled = last;
+        tracked.wait = Some(Box::pin(async move {
+            let (gateway, table) = (&server.gateway, &server.registry.tracking);
+            let limit = Duration::from_millis(gateway.config().limits.request_timeout_ms);
+            if !catch_up(gateway, table, limit, |slots| all.may_write_in(slots)).await {
+                table.drop_keys(Some(id), &Notice::Lost);
+            }
+        }));
+        true
     }
 
     /// Handles the notices. Returns true if they wait for room in the output.
     #[cold]
     pub(super) fn poll_notices(&mut self) -> bool {
-        let (mut cache, mut notices) = (self.cache.take().unwrap_or_default(), Vec::new());
-        let (mut keys, mut is_all) = (Vec::new(), false);
-        while let Some(mut ended) = cache.commands.pop_front_if(|it| it.number <= self.ended) {
-            cache.has_keys |= !ended.reads.is_empty();
-            // This gap is older than the commands that have begun since, so it does not concern them.
-            if ended.later.first() == Some(&Notice::Blind) {
-                is_all |= std::mem::take(&mut cache.has_keys);
-                ended.later.remove(0);
+        let notices = &self.session.row.notices;
+        if self.output.len() >= OUTPUT_BYTES_MAX && !notices.are_lost() {
+            return notices.has_any();
+        }
+        self.take_notices(notices.take());
+        if self.under_way.is_empty() {
+            self.tracked.iter().for_each(|tracked| tracked.receipts.trim(IDLE_RECEIPTS));
+            if self.session.tracking.is_none() {
+                (self.tracked, self.lanes.receipts) = (None, None);
             }
-            notices.extend(ended.later);
         }
-        let is_full = self.output.len() >= OUTPUT_BYTES_MAX;
-        if !is_full {
-            notices.extend(self.session.row.notices.take());
-        }
-        // With `BCAST`, other connections may have filled the cache.
-        let is_broadcast = self.session.tracking.as_ref().is_some_and(|it| it.options.is_broadcast);
+        false
+    }
+
+    /// Sends the invalidations of the commands that have ended, and of these notices.
+    fn take_notices(&mut self, notices: Vec<Notice>) {
+        let mut untracked = None;
+        let Tracked { cache, receipts, .. } =
+            self.tracked.as_deref_mut().unwrap_or_else(|| untracked.get_or_insert_default());
+        let (facts, mut others) =
+            (Facts(&self.session, &self.server.registry.tracking, receipts), Vec::new());
+        cache.end(self.ended, &facts);
+        let has_notices = !notices.is_empty();
         for notice in notices {
-            match &notice {
-                Notice::Redirected(keys) => self.send_invalidation(keys.clone(), true),
-                Notice::Idle => self.close_if_idle(),
-                Notice::Changed(key, index) => {
-                    let hash = hash(key);
-                    let has = |hashes: &[u64]| hashes.binary_search(&hash).is_ok();
-                    if self.lanes.own_entries().as_ref().is_some_and(|own| own.has(hash, *index)) {
-                        continue;
-                    }
-                    if let Some(writer) = cache.commands.iter_mut().find(|it| has(&it.writes)) {
-                        writer.defer(&notice);
-                        continue;
-                    }
-                    cache
-                        .commands
-                        .iter_mut()
-                        .rfind(|it| has(&it.reads))
-                        .into_iter()
-                        .for_each(|it| it.defer(&notice));
-                    keys.push(key.clone());
-                }
-                Notice::Lost | Notice::Blind => {
-                    let is_new =
-                        std::mem::take(&mut cache.has_keys) || notice == Notice::Lost || is_broadcast;
-                    cache.commands.iter_mut().for_each(|it| it.later = vec![Notice::Blind]);
-                    is_all |= is_new;
-                }
+            match notice {
+                Notice::Changed(change) => cache.on_change(change, &facts),
+                Notice::Dropped(key) => cache.on_dropped(key),
+                Notice::Flushed => cache.on_flushed(),
+                other => others.push(other),
             }
         }
-        if is_all || !keys.is_empty() {
-            self.invalidate((!is_all).then_some(keys));
+        others.extend((has_notices && cache.is_full()).then_some(Notice::Lost));
+        let stale = cache.take_stale();
+        self.invalidate(stale);
+        for notice in others {
+            match notice {
+                Notice::Redirected(keys) => self.send_invalidation(keys, true),
+                Notice::Idle => self.close_if_idle(),
+                _ => self.close_stale(),
+            }
         }
-        match self.session.tracking.as_ref().map(|it| it.options.skips_own) {
-            Some(true) => {}
-            _ => *self.lanes.own_entries() = None,
-        }
-        self.cache = self.session.tracking.is_some().then_some(cache);
-        is_full && self.session.row.notices.has_any()
     }
 
     /// Returns the memory for tracking.
     pub(super) fn tracking_bytes(&self) -> usize {
-        let commands =
-            self.cache.iter().flat_map(|it| &it.commands).flat_map(|it| &it.later).map(Notice::bytes);
-        commands.sum::<usize>()
+        self.tracked.as_ref().map_or(0, |it| it.cache.bytes() + it.receipts.bytes())
             + self.session.tracking.as_ref().map_or(0, |it| it.bytes())
             + self.session.row.notices.bytes()
     }
 
     /// Tells the client that some keys, or all, are stale.
-    fn invalidate(&mut self, mut keys: Option<Vec<Bytes>>) {
-        let Some(tracking) = &mut self.session.tracking else { return };
-        // Without `BCAST`, the client has named these keys itself. A user that has lost a database gets no names at all.
-        if tracking.options.is_broadcast {
-            let user = self.session.caller.user().filter(|user| user.has_all_databases());
-            keys = keys
-                .zip(user)
-                .map(|(keys, user)| keys.into_iter().filter(|key| user.may_know(None, key)).collect());
-            if keys.as_ref().is_some_and(Vec::is_empty) {
-                return;
-            }
+    fn invalidate(&mut self, keys: Option<Vec<Bytes>>) {
+        let Some(mut keys) = keys else { return self.route(None) };
+        // Without `BCAST`, the client has named these keys itself, and Redis sends one at a time.
+        if keys.is_empty() || !self.session.is_broadcast() {
+            return keys.into_iter().for_each(|key| self.route(Some(vec![key])));
         }
+        let Some(user) = self.session.caller.user().filter(|user| user.has_all_databases()) else {
+            return self.close_stale();
+        };
+        keys.retain(|key| user.may_know(None, key));
+        if !keys.is_empty() {
+            self.route(Some(keys));
+        }
+    }
+
+    /// Passes an invalidation to the connection that sends it.
+    fn route(&mut self, keys: Option<Vec<Bytes>>) {
+        let Some(tracking) = &mut self.session.tracking else { return };
         let Some(id) = tracking.options.redirect else { return self.send_invalidation(keys, false) };
         match self.server.registry.row(id) {
+            Some(_) if id == self.session.row.id => self.send_invalidation(keys, true),
             Some(row) => row.notices.put(Notice::Redirected(keys)),
             None => {
                 tracking.is_redirect_broken = true;
@@ -188,6 +234,15 @@ impl Connection {
     fn send_push(&mut self, fields: Vec<Value>) {
         let (push, version) = (Value::Push(fields), self.session.version());
         self.output.append(value_bytes(&push), |output| encode(&push, version, output));
+    }
+
+    /// Ends the connection, and the one that gets its invalidations. Their client then empties its cache.
+    fn close_stale(&mut self) {
+        self.phase = Phase::Broken;
+        let redirect = self.session.tracking.as_ref().and_then(|it| it.options.redirect);
+        if let Some(row) = redirect.and_then(|id| self.server.registry.row(id)) {
+            row.notices.put(Notice::Lost);
+        }
     }
 
     /// Ends the connection, unless it waits for something.

@@ -7,7 +7,7 @@ use net::protocol::Op;
 use net::resp::Value;
 use net::slot::SLOT_COUNT;
 
-use crate::driver::gateway::{Gateway, GatewayError, Mode};
+use crate::driver::gateway::{Gateway, GatewayError, Mode, Receipts};
 use crate::frontends::redis::Call;
 use crate::frontends::redis::scripts::Task;
 use crate::frontends::redis::socket::RedisServer;
@@ -35,14 +35,19 @@ pub(super) async fn run(server: Rc<RedisServer>, cluster: bool, task: Task) -> V
 }
 
 /// Runs a script that declares no keys. If it uses one, it has no effect, and runs again in the slot of that key.
-pub(super) async fn run_keyless(server: Rc<RedisServer>, call: Call) -> Value {
+pub(crate) async fn run_keyless(server: Rc<RedisServer>, call: Call, receipts: Option<Receipts>) -> Value {
     let run = async |slot: u16| {
         let mut op = call.op.clone();
         if let Op::Execute { program, .. } = &mut op {
             program.slot = slot;
         }
-        let answer =
-            server.gateway.call(Mode::Proxy, call.namespace, server.gateway.shard_of_slot(slot), op).await;
+        let (gateway, shard) = (&server.gateway, server.gateway.shard_of_slot(slot));
+        let answer = match &receipts {
+            Some(receipts) => {
+                gateway.call_for_receipt(receipts, Mode::Proxy, call.namespace, shard, op).await
+            }
+            None => gateway.call(Mode::Proxy, call.namespace, shard, op).await,
+        };
         answer.map_or_else(|error| failed(&error, slot, &server), |it| answered(call.shape, it).into_value())
     };
     let reply = run(call.slot).await;
