@@ -109,6 +109,17 @@ fn rust_client_reaches_a_redis_database() {
         redis.ask("MGET b greeting"),
         ringkv::Reply::Array(vec![ringkv::Reply::bulk("m"), ringkv::Reply::Null])
     );
+    // A get and a put need the same permissions as in a namespace.
+    for (user, may_write) in [("set", true), ("get", false)] {
+        assert_eq!(redis.ask(&format!("ACL SETUSER {user} on >secret ~b +{user}")), ringkv::Reply::OK);
+        let config = ringkv::Config::new(&cluster.node(1).binary.to_string()).login(user, "secret");
+        runtime.block_on(async {
+            let client = Client::connect(config).await.unwrap().with_redis_database(3);
+            assert_eq!(client.put("b", "n").await.is_ok(), may_write);
+            assert_eq!(client.get("b").await.is_ok(), !may_write);
+            assert!(client.execute::<u64>(command("RINGKV.VERSION a")).await.is_err());
+        });
+    }
 }
 
 /// Checks what is the same in both kinds of databases.

@@ -423,6 +423,16 @@ impl User {
                 "ringkv.if" => {
                     return self.check_key("get", command.namespace, &command.args[1], KeyUse::READ);
                 }
+                // A get and a put in a namespace return the version too.
+                "ringkv.version"
+                    if [("get", KeyUse::READ), ("set", KeyUse::WRITE)].into_iter().any(
+                        |(name, usage)| {
+                            self.check_key(name, command.namespace, &command.args[1], usage).is_ok()
+                        },
+                    ) =>
+                {
+                    return Ok(());
+                }
                 "ringkv.export" => self.check("dump")?,
                 "ringkv.xrestore" | "ringkv.hrestore" | "ringkv.purge" => self.check("restore")?,
                 _ => {}
