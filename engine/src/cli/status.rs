@@ -265,6 +265,11 @@ impl Report {
     async fn redis_url(&self, cluster: Cluster) -> Option<String> {
         let address = self.statuses().find_map(|(id, _)| self.map.node(id)?.http_addr.as_deref())?;
         let access = ClientConfig { request_timeout: URL_WAIT_MAX, ..cluster.client_config().ok()? };
+        // HTTP cannot prove the cluster secret, and a denied request would go into the audit log.
+        let is_anonymous = access.credentials.login.is_none() && access.credentials.tls.is_none();
+        if is_anonymous && self.map.users.contains_key("default") {
+            return None;
+        }
         let body = http::get(address, "/v1/cluster", &access).await.ok()?.success().ok()?;
         Some(visible(serde_json::from_slice::<Value>(&body).ok()?["redis_url"].as_str()?.to_owned()))
     }

@@ -201,7 +201,12 @@ pub(super) fn others_of(config: &Config) -> Vec<&Address> {
 
 /// Says which URL Redis clients and browsers need.
 pub(super) fn uses_of(config: &Config) -> impl Iterator<Item = String> {
-    let redis = url::of_redis(config).map(|url| format!("{url} is for Redis clients"));
+    let other = || {
+        let address = config.listen.resp.as_ref().or(config.listen.resp_cluster.as_ref())?;
+        let url = url::of(config, "redis", address);
+        Some(format!("{url} serves the namespaces; most Redis applications need listen.resp_one_shard"))
+    };
+    let redis = url::of_redis(config).map(|url| format!("{url} is for Redis clients")).or_else(other);
     let http = config.listen.http.as_ref().map(|address| url::of(config, "http", address));
     redis.into_iter().chain(http.map(|url| format!("{url} is for HTTP, metrics and the status page")))
 }

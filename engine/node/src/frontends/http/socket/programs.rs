@@ -1,6 +1,7 @@
 //! Requests that need Redis commands: all those for Redis databases, and some conditional writes.
 
-use std::time::Duration;
+use std::cell::Cell;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use net::protocol::{
@@ -18,6 +19,10 @@ use crate::machine::names::VERSION;
 
 /// Time for which a miss waits for its hint.
 const HINT_WAIT_MAX: Duration = Duration::from_millis(200);
+/// Hints take at most one part in this many of a core's time, so that a slow shard does not slow the misses of other shards.
+const HINT_SHARE: u32 = 20;
+/// Hints may take their share of this time at once.
+const HINT_BURST: Duration = Duration::from_secs(20);
 
 /// A namespace of a space, and the way to it.
 #[derive(Clone, Copy)]
@@ -39,8 +44,17 @@ impl Database<'_> {
             Space::Sharded => (Space::OneShard, "Redis database", "add one_shard=true"),
             _ => (Space::Sharded, "namespace", "leave out one_shard"),
         };
-        let has_it = executor::within(HINT_WAIT_MAX, has_it(Database { space, ..self })).await?;
-        has_it.then(|| format!("{kind} {} is separate, and has {what}; {advice}", self.namespace))
+        thread_local! {
+            /// The time up to which this core has used its share.
+            static USED: Cell<Instant> = Cell::new(Instant::now());
+        }
+        let begun = Instant::now();
+        if USED.get() > begun + HINT_BURST {
+            return None;
+        }
+        let has_it = executor::within(HINT_WAIT_MAX, has_it(Database { space, ..self })).await;
+        USED.set(USED.get().max(begun) + HINT_SHARE * begun.elapsed());
+        has_it?.then(|| format!("{kind} {} is separate, and has {what}; {advice}", self.namespace))
     }
 
     /// Returns the problem that a key does not exist.
