@@ -142,6 +142,27 @@ fn idle_consumers_cost_no_log_entries() {
 }
 
 #[test]
+fn wait_that_times_out_shows_that_its_consumer_lives() {
+    let cluster = Cluster::start(Settings { nodes: 1, ..settings() });
+    for address in [cluster.node(1).resp, cluster.node(1).resp_one_shard] {
+        let mut client = Redis::connect(address);
+        client.ask_all(&["XGROUP CREATE s g $ MKSTREAM", "XADD s 1 f v"]);
+        assert_eq!(ask(&mut client, "XREADGROUP GROUP g a STREAMS s >"), "s 1-0 f v");
+        let seen = |client: &mut Redis| ask(client, "XINFO STREAM s FULL");
+        for consumer in ["a", "new"] {
+            let before = seen(&mut client);
+            let wait = format!("XREADGROUP GROUP g {consumer} BLOCK 20 STREAMS s >");
+            assert_eq!(client.ask(&wait), Value::NullArray);
+            until("a later time", SOON, || {
+                (seen(&mut client) != before).then_some(()).ok_or_else(String::new)
+            });
+        }
+        assert!(ask(&mut client, "XINFO CONSUMERS s g").contains("name new pending 0"));
+        assert!(ask(&mut client, "XPENDING s g - + 9").ends_with(" 1"), "nothing was delivered again");
+    }
+}
+
+#[test]
 fn workers_and_subscribers_outlive_a_leader_and_a_split() {
     const JOBS: usize = 60;
     let mut cluster = Cluster::start(settings());

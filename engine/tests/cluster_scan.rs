@@ -1,13 +1,16 @@
 //! `SCAN` on real nodes: a cursor works on every node, whatever happens between two pages, and the scan ends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use net::protocol::{AdminOp, Op};
 use net::resp::Value;
 use net::slot::slot_of;
 
-use crate::harness::{Cluster, MIB, Redis, Settings, bytes_below, cut_at, keys_of, until};
+use crate::harness::{
+    Cluster, LEADERS_STAY, MIB, Redis, SOON, Settings, bytes_below, cut_at, keys_of, text_of, until,
+};
 
 /// Hash tag of many keys. Its slot is in the upper half of its shard, so a split moves it to the child.
 const TAG: &[u8] = b"many";
@@ -138,6 +141,53 @@ fn a_scan_ends_while_keys_are_added() {
         stop.store(true, Ordering::Relaxed);
         ended.expect("the scan ends and leaves nothing out");
     });
+}
+
+#[test]
+fn cluster_port_misses_no_keys_while_a_leader_moves() {
+    let cluster = Cluster::start(Settings { shards: 3, raft: LEADERS_STAY, ..Settings::default() });
+    let mut plain = Redis::connect(cluster.node(1).resp);
+    let names = BTreeSet::from_iter(fill(&mut plain));
+    for command in ["KEYS *", "SCAN 0 COUNT 10000", "SCAN 0 MATCH key:* COUNT 10000", "FLUSHALL"] {
+        let leader = cluster.wait_for_preferred_leaders()[&1];
+        let (turns, mut found) = ([leader % 3 + 1, leader, (leader + 1) % 3 + 1], BTreeSet::new());
+        for node in turns {
+            let mut client = Redis::connect(cluster.node(node).resp_cluster);
+            // The first node has had its turn.
+            until("the leadership to move", SOON, || {
+                if node != leader || cluster.leaders()?[&1] == turns[0] {
+                    return Ok(());
+                }
+                let transfer = Op::Admin(AdminOp::TransferLeader { node: Some(turns[0]) });
+                Err(format!("{:?}", cluster.node(leader).wire().call(1, transfer)))
+            });
+            let mut reply = client.ask(command);
+            while let Some(options) = command.strip_prefix("SCAN 0") {
+                let (cursor, keys) = page_of(&reply);
+                found.extend(keys);
+                if cursor == 0 {
+                    break;
+                }
+                reply = client.ask(&format!("SCAN {cursor}{options}"));
+            }
+            found.extend(if command == "KEYS *" { keys_of(&reply) } else { BTreeSet::new() });
+        }
+        match command {
+            "FLUSHALL" => assert_eq!(plain.ask("DBSIZE"), Value::Integer(0)),
+            _ if command.contains("MATCH") => assert_eq!(found.len(), OTHERS),
+            _ => assert!(found == names, "{command} has found {} keys", found.len()),
+        }
+    }
+}
+
+#[test]
+fn randomkey_reaches_all_parts_of_a_crowded_slot() {
+    let cluster = Cluster::start(Settings::single(1));
+    let mut client = Redis::connect(cluster.node(1).resp);
+    let pairs = String::from_iter((0..3000).map(|number| format!(" {{many}}{number:04} v")));
+    assert_eq!(client.ask(&format!("MSET{pairs}")), Value::OK);
+    let thousands = (0..200).map(|_| text_of(client.ask("RANDOMKEY"))[..7].to_owned());
+    assert_eq!(BTreeSet::from_iter(thousands).len(), 3);
 }
 
 /// Returns the size of each node's state machines. The log has its own limit, `wal.retain_bytes`.

@@ -129,6 +129,9 @@ impl Redis {
             let address = self.moved.get(&slot).copied().unwrap_or(start);
             match self.exchange(address, request, count) {
                 Ok(replies) => {
+                    if replies.iter().rev().skip(1).any(stops_pipeline) {
+                        self.open.remove(&address);
+                    }
                     let leaders: Option<Vec<SocketAddr>> = replies.iter().map(moved_to).collect();
                     let Some(leaders) = leaders else { return Ok(replies) };
                     self.moved.insert(slot, leaders[0]);
@@ -166,6 +169,12 @@ impl Redis {
         let answer = answer.and_then(|()| (0..count).map(|_| read_reply(connection)).collect());
         answer.map_err(|error| Failure::Unknown(no_answer(&error)))
     }
+}
+
+/// True for an error after which the node closes the connection, if further commands were sent.
+fn stops_pipeline(reply: &Value) -> bool {
+    let starts = ["CLUSTERDOWN", "TRYAGAIN", "INDETERMINATE", "PARTIAL", "ERR timed out"];
+    matches!(reply, Value::Error(error) if starts.iter().any(|start| error.starts_with(start)))
 }
 
 /// Returns the address to which a reply redirects.

@@ -53,7 +53,8 @@ def handshakes(pair):
 def queues(pair):
     """Transactions, step by step."""
     pair.check("transactions",
-        "EXEC", "DISCARD", "UNWATCH", "WATCH", "MULTI x", "MULTI", "MULTI", "WATCH {a}k", "SET {a}k 1", "INCR {a}k",
+        "EXEC", "DISCARD", "UNWATCH", "WATCH", "MULTI", "WATCH {a}k", "DISCARD",
+        "MULTI x", "MULTI", "MULTI", "SET {a}k 1", "INCR {a}k",
         "EXEC", "MULTI", "NOSUCH", "SET {a}k 2", "EXEC", "GET {a}k", "MULTI", "SET {a}k", "EXEC", "MULTI",
         "SET {a}k text", "INCR {a}k", "SET {a}k 5", "EXEC", "GET {a}k", "MULTI", "EXEC", "MULTI", "PING", "ECHO x",
         "EXEC", "MULTI", "GET {a}k", "DISCARD", "WATCH {a}k", "SET {a}k 6", "MULTI", "GET {a}k", "EXEC",

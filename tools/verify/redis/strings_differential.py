@@ -47,7 +47,9 @@ class Strings(Episodes):
             commands += [[b"MULTI"], *generator.in_slot(tag, rnd.randint(0, 8))]
             if rnd.random() < 0.1:
                 commands.append(rnd.choice([[b"MULTI"], [b"WATCH", tag], [b"PING"], [b"ECHO", b"x"], [b"UNWATCH"]]))
-            commands.append(rnd.choice([[b"EXEC"]] * 6 + [[b"DISCARD"], [b"exec"]]))
+            # Redis 7.0 executes a transaction after a failed WATCH; RingKV and Valkey do not.
+            ends = [[b"DISCARD"]] if commands[-1][0] == b"WATCH" else [[b"EXEC"]] * 6 + [[b"DISCARD"], [b"exec"]]
+            commands.append(rnd.choice(ends))
         return list(map(self.in_own_databases, commands)), rnd.choice([1, 1, 2, 7, 30, 100])
 
     def in_own_databases(self, command: Command) -> Command:

@@ -462,7 +462,12 @@ class Collections:
         if self.rnd.random() < 0.3:
             self.before += [line(f"XGROUP CREATE {self.tag}stream0 g 0 MKSTREAM"), self.entry(f"{self.tag}stream0")]
         noack = self.maybe("NOACK", 0.1)
-        return line(f"XREADGROUP GROUP {self.group()} {self.one('c', 'd')} {noack} {self.read('>', '>', '>', '>', '0')}")
+        reader, read = f"{self.group()} {self.one('c', 'd')}", self.read(">", ">", ">", ">", "0")
+        # A wait that times out creates its consumer, as in Valkey. In Redis 7.0 it does not.
+        if "BLOCK" in read:
+            words = read.split("STREAMS")[1].split()
+            self.before += [line(f"XGROUP CREATECONSUMER {stream} {reader}") for stream in words[: len(words) // 2]]
+        return line(f"XREADGROUP GROUP {reader} {noack} {read}")
 
     def make_group(self) -> Command:
         group, consumer = f"{self.key('stream')} {self.group()}", self.one("c", "d", "e")

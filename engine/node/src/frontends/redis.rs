@@ -22,6 +22,7 @@ mod diagnostics;
 pub(crate) mod info;
 pub(crate) mod key_counts;
 mod kill;
+mod leaderships;
 mod monitor;
 mod pubsub;
 pub(crate) mod registry;
@@ -36,6 +37,7 @@ mod tracking;
 mod transaction;
 mod values;
 pub(crate) mod vitals;
+mod watch;
 mod wrong_port;
 
 pub(crate) use action::{Action, Call, Finish, Merge, Shape, Task, Touches};

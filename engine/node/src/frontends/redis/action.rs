@@ -29,11 +29,13 @@ pub enum Action {
     Watch(Vec<Call>, Vec<(u8, Bytes)>),
     /// Send a transaction to one shard. The parts are its commands in order: a part with a value is already
     /// answered, the others take the next reply of the shard. The call is `None` if all parts are answered. Each
-    /// amendment is for the part at its position.
+    /// amendment is for the part at its position. If the session has a rest, its replies replace some of the values.
     Execute(Option<Call>, Vec<Option<Value>>, Vec<(usize, Amendment)>),
     /// Run an operation with several steps. No earlier or later command of the connection may run at the same
     /// time.
     Task(Task),
+    /// [Run](super::Session::change_node) a command that changes the node, once all earlier commands have ended.
+    Later(&'static CommandSpec, Vec<Bytes>),
     /// Run a command that may wait for elements.
     Block(Block),
     /// Change the subscriptions of the connection.
@@ -271,4 +273,6 @@ pub struct Scan {
     /// The name of a type, in lower case.
     pub kind: Option<Bytes>,
     pub consistency: ReadConsistency,
+    /// The time of the connection's last `SCAN 0`.
+    pub begun_us: Option<u64>,
 }

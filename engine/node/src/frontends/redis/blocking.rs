@@ -1,12 +1,16 @@
 //! A session's part of the commands that wait for an element; [`crate::blocking`] has their decisions.
 
 use bytes::Bytes;
+use net::protocol::{Program, ProgramCommand};
 use net::resp::Value;
 
 use super::Action;
 use super::session::{NOT_AN_INTEGER, Node, Session, integer};
 use crate::blocking::{Block, Interruption};
 use crate::machine::redis::table::CommandSpec;
+
+/// The highest id that asks for pending entries; the next one stands for `>`.
+const LAST_PENDING_ID: &str = "18446744073709551615-18446744073709551614";
 
 impl Session {
     /// Returns the action for a command with the flag `BLOCKING`, outside of a transaction.
@@ -23,6 +27,17 @@ impl Session {
             }
             Err(error) => error.into(),
         }
+    }
+
+    /// Returns the write that creates the consumer of an `XREADGROUP`, or resets its idle time; `None` for other commands. A read
+    /// of new entries does that only if it finds one, but a read of pending entries always does.
+    pub(super) fn sign_of_life(&self, block: &Block) -> Option<Program> {
+        let mut args = (block.spec.name == "xreadgroup").then(|| block.args.clone())?;
+        let first_id = args.len() - block.keys().len();
+        args[first_id..].fill(Bytes::from(LAST_PENDING_ID));
+        let commands =
+            self.space.directive().into_iter().chain([ProgramCommand { namespace: block.namespace, args }]);
+        Some(Program { slot: block.slot, watched: Vec::new(), commands: commands.collect() })
     }
 
     /// Answers `CLIENT UNBLOCK`, given the arguments after these words.

@@ -9,6 +9,7 @@ use net::slot::{SLOT_COUNT, slot_of};
 use super::action::{Action, Amendment, Call, Merge, Scan, Shape, SlotSet, Slots, Task, Touches};
 use super::cluster::moved;
 use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer, is_about_scripts};
+use super::transaction::is_flush_mode;
 use super::{info, pubsub};
 use crate::machine::HashPosition;
 use crate::machine::directive::Space;
@@ -122,24 +123,12 @@ impl Session {
                 return self.split(spec, kind, &args, &slots, node);
             }
         }
-        let amendment = self.amendment(spec, &args, node);
+        let amendment = amendment(spec, &args, self.version, node);
         match (self.route(spec, args, node), amendment) {
             (Ok(call), Some(amendment)) => Action::Amended(call, amendment),
             (Ok(call), None) => Action::Call(call),
             (Err(error), _) => error.into(),
         }
-    }
-
-    /// Returns the change that the shard's reply to a command needs.
-    pub(super) fn amendment(&self, spec: &CommandSpec, args: &[Bytes], node: &dyn Node) -> Option<Amendment> {
-        if is_publish(spec) {
-            // Counted now: a subscriber may leave as soon as it has the message.
-            return Some(Amendment::Receivers(pubsub::receivers(node, &args[1], spec.name == "spublish")));
-        }
-        let has_score = args.len() > 3 && spec.name.ends_with("rank");
-        let is_short = spec.has_short_reply && !has_score;
-        let may_differ = spec.level.has_redis_types() && !is_short && !is_about_scripts(spec);
-        (may_differ && self.version == Version::Resp2).then(|| Amendment::Reshape(args.to_vec()))
     }
 
     /// Returns the call that executes one command as a program.
@@ -224,14 +213,11 @@ impl Session {
             "keys" => Task::Keys { namespace, pattern: args[1].clone(), consistency },
             "dbsize" => Task::Size { namespace, consistency },
             "randomkey" => Task::RandomKey { namespace, consistency },
-            "flushdb" | "flushall" => match &args[1..] {
-                [] => Task::Flush { namespace: (spec.name == "flushdb").then_some(namespace) },
-                [how] if how.eq_ignore_ascii_case(b"sync") || how.eq_ignore_ascii_case(b"async") => {
-                    Task::Flush { namespace: (spec.name == "flushdb").then_some(namespace) }
-                }
-                _ => return Some(Value::error(SYNTAX).into()),
-            },
-            "scan" => match self.scan(args) {
+            "flushdb" | "flushall" if !is_flush_mode(&args[1..]) => return Some(Value::error(SYNTAX).into()),
+            "flushdb" | "flushall" => {
+                Task::Flush { namespace: (spec.name == "flushdb").then_some(namespace) }
+            }
+            "scan" => match self.scan(args, node) {
                 Ok(task) => task,
                 Err(error) => return Some(Value::error(error).into()),
             },
@@ -272,11 +258,15 @@ impl Session {
         }
         let (namespace, consistency) = (self.namespace, self.consistency());
         let is_one_shard = self.space == Space::OneShard;
-        Ok(Scan { namespace, is_one_shard, cursor, pattern, count, kind, consistency })
+        Ok(Scan { namespace, is_one_shard, cursor, pattern, count, kind, consistency, begun_us: None })
     }
 
-    fn scan(&self, args: &[Bytes]) -> Result<Task, &'static str> {
+    fn scan(&mut self, args: &[Bytes], node: &dyn Node) -> Result<Task, &'static str> {
         let mut scan = self.parse_scan(args)?;
+        if scan.cursor == 0 {
+            self.scan_begun_us = Some(node.wall_us());
+        }
+        scan.begun_us = self.scan_begun_us;
         let is_known = |name: &Bytes| Kind::ALL.iter().any(|kind| name == kind.name());
         if scan.kind.as_ref().is_some_and(is_known) {
             return Ok(Task::Scan { scan, any: true });
@@ -327,6 +317,23 @@ impl Session {
         let here = leader == node.id() || (self.follower && !write && node.hosts(shard));
         (!here).then(|| moved(slot, Some(leader), node))
     }
+}
+
+/// Returns the change that the shard's reply to a command needs.
+pub(super) fn amendment(
+    spec: &CommandSpec,
+    args: &[Bytes],
+    version: Version,
+    node: &dyn Node,
+) -> Option<Amendment> {
+    if is_publish(spec) {
+        // Counted now: a subscriber may leave as soon as it has the message.
+        return Some(Amendment::Receivers(pubsub::receivers(node, &args[1], spec.name == "spublish")));
+    }
+    let has_score = args.len() > 3 && spec.name.ends_with("rank");
+    let is_short = spec.has_short_reply && !has_score;
+    let may_differ = spec.level.has_redis_types() && !is_short && !is_about_scripts(spec);
+    (may_differ && version == Version::Resp2).then(|| Amendment::Reshape(args.to_vec()))
 }
 
 /// True if a command goes through the log.

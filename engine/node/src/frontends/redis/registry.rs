@@ -37,6 +37,7 @@ pub struct Registry {
     pub all_keys: KeyCounts,
     /// Number of keys in the shards that this node leads.
     pub led_keys: KeyCounts,
+    pub(super) leaderships: super::leaderships::Leaderships,
     /// Number of keys in the one-shard databases.
     pub(super) one_shard_keys: KeyCounts,
     /// The parameters of Redis that clients have set.

@@ -66,7 +66,7 @@ impl Task {
 }
 
 impl Session {
-    /// Returns the action for a command of the group `scripting`, outside of a transaction.
+    /// Returns the action for a command of the group `scripting` that is not part of a transaction's program.
     pub(super) fn script(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
         match &spec.name[..] {
             "script|help" => return help("SCRIPT", SCRIPT_HELP).into(),
@@ -82,16 +82,16 @@ impl Session {
         // In Redis Cluster, a script without keys may use those of its node.
         let (may_move, slot) = (self.cluster && slot.is_none(), slot.unwrap_or(0));
         let call = self.program(commands, Vec::new(), false, slot, Slots::One(slot), node);
-        let call = self.with_caller(call, true);
+        let call = self.with_caller(call, true, true);
         if may_move { Action::Task(action::Task::Keyless(Box::new(call))) } else { Action::Call(call) }
     }
 
-    /// Makes a program with scripts of a transaction.
-    pub(super) fn scripted(&mut self, call: Call) -> Call {
-        self.with_caller(call, false)
+    /// Makes a program with scripts of a transaction. Without scripts of the client, all its commands are permitted already.
+    pub(super) fn scripted(&mut self, call: Call, has_client_scripts: bool) -> Call {
+        self.with_caller(call, false, has_client_scripts)
     }
 
-    fn with_caller(&mut self, mut call: Call, is_pipeline: bool) -> Call {
+    fn with_caller(&mut self, mut call: Call, is_pipeline: bool, checks_user: bool) -> Call {
         let Op::Execute { program, consistency } = &mut call.op else {
             unreachable!("scripts run in programs")
         };
@@ -104,7 +104,8 @@ impl Session {
         };
         // A user that was removed in this moment has no rights.
         let nobody = crate::access::User::default();
-        let caller = request::caller(Some(self.caller.user().unwrap_or(&nobody)), self.version, is_pipeline);
+        let user = Some(self.caller.user().unwrap_or(&nobody)).filter(|_| checks_user);
+        let caller = request::caller(user, self.version, is_pipeline);
         program.commands.insert(directives.len(), caller);
         call
     }

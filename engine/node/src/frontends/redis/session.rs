@@ -13,7 +13,8 @@ use super::command_stats::{Command, Stage, Trace};
 use super::info::Facts;
 use super::registry::{Registry, Row};
 use super::tracking::Tracking;
-use super::transaction::Transaction;
+use super::transaction::{Rest, Transaction};
+use super::watch::Watches;
 use super::{Port, pubsub, slow_log, substitutes};
 use crate::access::{Caller, Denial, Guard, User, audit};
 use crate::config::Address;
@@ -95,8 +96,8 @@ pub struct Session {
     pub(super) row: Arc<Row>,
     pub(super) version: Version,
     pub(super) namespace: u8,
-    /// Set if the last transaction must run alone: the namespace to return to if it is not executed.
-    pub(super) namespace_before_exec: Option<u8>,
+    /// Set if the last transaction must run alone, until the connection takes it.
+    pub(super) rest: Option<Box<Rest>>,
     pub(super) caller: Caller,
     /// The owner of the client's certificate.
     subject: Option<Subject>,
@@ -109,8 +110,8 @@ pub struct Session {
     pub(super) name: String,
     pub(super) library: (String, String),
     pub(super) transaction: Option<Transaction>,
-    /// Namespace, key and version of the watched keys.
-    pub(super) watched: Vec<(u8, Bytes, u64)>,
+    pub(super) watched: Watches,
+    pub(super) scan_begun_us: Option<u64>,
     pub(super) last_command: &'static str,
     /// The last command, until the connection takes it.
     pub(super) trace: Trace,
@@ -134,7 +135,7 @@ impl Session {
             row,
             version: Version::Resp2,
             namespace: 0,
-            namespace_before_exec: None,
+            rest: None,
             caller,
             subject: None,
             follower: false,
@@ -145,7 +146,8 @@ impl Session {
             name: String::new(),
             library: (String::new(), String::new()),
             transaction: None,
-            watched: Vec::new(),
+            watched: Watches::default(),
+            scan_begun_us: None,
             last_command: "NULL",
             trace: Trace::default(),
             is_ending: false,
@@ -200,13 +202,18 @@ impl Session {
         self.replies != Replies::All
     }
 
-    /// Returns the action for a command; `args` must not be empty.
-    pub fn command(&mut self, args: Vec<Bytes>, node: &dyn Node) -> Action {
+    /// Counts a command for `CLIENT REPLY SKIP`. Without [`Self::command`], it has no other effect.
+    pub(super) fn count_command(&mut self) {
         self.replies = match self.replies {
             Replies::SkipThisAndNext => Replies::Skip,
             Replies::Skip => Replies::All,
             other => other,
         };
+    }
+
+    /// Returns the action for a command; `args` must not be empty.
+    pub fn command(&mut self, args: Vec<Bytes>, node: &dyn Node) -> Action {
+        self.count_command();
         let was_authenticated = self.is_authenticated();
         let is_unrestricted = self.caller.user().is_some_and(User::is_unrestricted);
         if was_authenticated && !self.is_authenticated() {
@@ -220,7 +227,12 @@ impl Session {
             self.trace = self.trace_of(Command::named(self.last_command), args.len(), args);
             return action;
         }
-        self.look_up(args, node)
+        let is_watch = args[0].eq_ignore_ascii_case(b"watch");
+        let action = self.look_up(args, node);
+        if is_watch && matches!(action, Action::Reply(Value::Error(_))) {
+            self.watched.fail();
+        }
+        action
     }
 
     /// Returns the action for a command that needs the table of commands.
@@ -240,7 +252,7 @@ impl Session {
         let spec = match resolved {
             Ok(spec) => spec,
             Err(error) if args[0].eq_ignore_ascii_case(b"exec") => {
-                (self.transaction, self.watched) = (None, Vec::new());
+                (self.transaction, self.watched) = (None, Watches::default());
                 let why = error.strip_prefix("ERR ").unwrap_or(&error);
                 let text = format!("EXECABORT Transaction discarded because of: {why}");
                 return Value::Error(text).into();
@@ -319,7 +331,7 @@ impl Session {
         })
     }
 
-    fn run(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
+    pub(super) fn run(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
         if (self.subscriber.is_active() || is_subscription(spec))
             && let Some(action) = self.subscription(spec, &args, node)
         {
@@ -331,7 +343,7 @@ impl Session {
             "discard" => self.discard(),
             "watch" => self.watch(&args, node),
             "unwatch" => {
-                self.watched = Vec::new();
+                self.watched = Watches::default();
                 Value::OK.into()
             }
             "quit" => Action::Close(Value::OK),
@@ -346,12 +358,18 @@ impl Session {
                 self.block(spec, args, node)
             }
             _ if spec.has_keys() => self.data(spec, args, node),
+            _ if changes_node(spec) => Action::Later(spec, args),
             _ => match self.whole(spec, &args, node) {
                 Some(action) => action,
                 None if self.is_for_shard(spec) => self.data(spec, args, node),
                 None => self.local(spec, &args, node).into(),
             },
         }
+    }
+
+    /// Returns the action that replaces an [`Action::Later`].
+    pub(super) fn change_node(&mut self, spec: &CommandSpec, args: &[Bytes], node: &dyn Node) -> Action {
+        self.whole(spec, args, node).unwrap_or_else(|| self.local(spec, args, node).into())
     }
 
     /// Refuses a command before its arguments are processed. An open transaction fails.
@@ -392,11 +410,6 @@ impl Session {
         detail.unread_bytes = unread_bytes;
         detail.unsent_bytes = unsent_bytes;
     }
-
-    /// Adds the versions of keys that were requested by [`Action::Watch`].
-    pub(crate) fn watch_versions(&mut self, watched: impl IntoIterator<Item = (u8, Bytes, u64)>) {
-        self.watched.extend(watched);
-    }
 }
 
 const DEBUG_REFUSED: &str = "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you \
@@ -406,6 +419,14 @@ const DEBUG_REFUSED: &str = "ERR DEBUG command not allowed. If the enable-debug-
 /// True for the commands that begin and end subscriptions.
 pub(super) fn is_subscription(spec: &CommandSpec) -> bool {
     spec.flags.contains(CommandFlags::PUBSUB) && spec.name.ends_with("subscribe")
+}
+
+/// True for the commands that the session answers itself, and whose effect may outlast its connection.
+pub(super) fn changes_node(spec: &CommandSpec) -> bool {
+    matches!(
+        &spec.name[..],
+        "client|kill" | "client|unblock" | "config|set" | "config|resetstat" | "slowlog|reset" | "acl|log"
+    )
 }
 
 /// True for the commands that run scripts or manage them.

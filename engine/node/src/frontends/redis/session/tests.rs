@@ -2,6 +2,7 @@ mod habits;
 mod one_shard;
 mod sentinel;
 mod tools;
+mod transactions;
 
 use net::map::{NodeInfo, ReplicaInfo, ShardInfo, SlotRange};
 use net::protocol::{Access, Mutation, Op};
@@ -127,7 +128,19 @@ impl Client {
 
     fn say(&mut self, line: &str) -> Action {
         let args = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        self.session.command(args, &self.node)
+        match self.session.command(args, &self.node) {
+            Action::Later(spec, args) => self.session.change_node(spec, &args, &self.node),
+            action => action,
+        }
+    }
+
+    /// Runs the rest of the last transaction, as after the answer of its shard.
+    fn finish(&mut self, parts: &mut [Option<Value>]) {
+        let mut rest = self.session.rest.take().expect("it has a rest");
+        while let Some(reply) = rest.begin(&mut self.session, &self.node) {
+            let (position, reply) = rest.end(reply.unwrap_or(Value::Simple("task".into()))).unwrap();
+            parts[position] = Some(reply);
+        }
     }
 
     fn reply(&mut self, line: &str) -> Value {
@@ -206,7 +219,8 @@ fn a_transaction_is_one_program_and_local_commands_are_answered_directly() {
     for line in ["SELECT 3", "SET foo 1", "PING", "GET foo"] {
         assert_eq!(client.reply(line), Value::Simple("QUEUED".into()), "{line}");
     }
-    let Action::Execute(Some(call), parts, _) = client.say("EXEC") else { panic!() };
+    let Action::Execute(Some(call), mut parts, _) = client.say("EXEC") else { panic!() };
+    client.finish(&mut parts);
     assert_eq!(parts, [Some(Value::OK), None, Some(Value::Simple("PONG".into())), None]);
     let Op::Execute { program, consistency: Access::Write(_) } = call.op else { panic!() };
     assert_eq!(program.commands.iter().map(|it| it.namespace).collect::<Vec<_>>(), [3, 3]);
@@ -219,7 +233,7 @@ fn a_transaction_is_one_program_and_local_commands_are_answered_directly() {
 #[test]
 fn an_invalid_command_aborts_the_transaction() {
     let mut client = Client::plain();
-    for refused in ["NOSUCH", "GET", "KEYS *", "SCRIPT LOAD return", "FUNCTION LIST"] {
+    for refused in ["NOSUCH", "GET", "MONITOR", "SUBSCRIBE news", "ACL DELUSER app"] {
         client.reply("MULTI");
         client.error(refused);
         client.reply("SET foo 1");
@@ -227,7 +241,6 @@ fn an_invalid_command_aborts_the_transaction() {
     }
     client.reply("MULTI");
     assert_eq!(client.error("MULTI"), "ERR MULTI calls can not be nested");
-    assert_eq!(client.error("WATCH a"), "ERR WATCH inside MULTI is not allowed");
     client.reply("RENAME foo bar");
     assert!(client.error("EXEC").starts_with("CROSSSLOT"));
     client.reply("MULTI");
@@ -267,7 +280,7 @@ fn a_transaction_over_several_shards_is_coordinated() {
     client.reply("MULTI");
     client.reply("RENAME foo bar");
     assert!(client.error("EXEC").starts_with("CROSSSLOT "));
-    client.session.watch_versions([(0, "foo".into(), 7)]);
+    client.session.watched.add(0, "foo".into(), 7);
     client.reply("MULTI");
     client.reply("SET bar 1");
     let Action::Execute(Some(call), _, _) = client.say("EXEC") else { panic!() };
@@ -285,8 +298,11 @@ fn every_command_is_accepted_or_refused_with_any_number_of_arguments() {
                 let mut client = Client::new(cluster, None);
                 client.say(&line);
                 let mut client = Client::new(cluster, None);
-                for line in ["MULTI", "GET foo", &line, "EXEC"] {
-                    client.say(line);
+                for lines in [&["MULTI", "GET foo", &line, "EXEC"][..], &["MULTI", &line, "EXEC"]] {
+                    lines.iter().for_each(|line| drop(client.say(line)));
+                    if client.session.rest.is_some() {
+                        client.finish(&mut [None, None]);
+                    }
                 }
             }
         }
@@ -360,13 +376,13 @@ fn watched_keys_are_part_of_the_transaction() {
     let mut client = Client::plain();
     let Action::Watch(calls, keys) = client.say("WATCH foo foo{foo} foo") else { panic!() };
     assert_eq!((calls.len(), keys.len()), (2, 2));
-    client.session.watch_versions(keys.into_iter().map(|(namespace, key)| (namespace, key, 7)));
+    keys.into_iter().for_each(|(namespace, key)| client.session.watched.add(namespace, key, 7));
     assert_eq!(client.reply("WATCH foo"), Value::OK, "it keeps the version it had");
     client.reply("MULTI");
     let Action::Execute(Some(call), parts, _) = client.say("EXEC") else { panic!() };
     let Op::Execute { program, .. } = call.op else { panic!() };
     assert_eq!((program.watched.len(), program.watched[0].version, parts.len()), (2, 7, 0));
-    assert!(client.session.watched.is_empty());
+    assert_eq!(client.session.held_bytes(), 0);
 }
 
 #[test]

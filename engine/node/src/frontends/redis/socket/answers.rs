@@ -204,6 +204,14 @@ pub(super) fn of_transaction(reply: Answered) -> Answered {
     }
 }
 
+/// Returns the replies of a call's commands, or its one error.
+pub(super) fn of_commands(reply: Answered) -> VecDeque<Answered> {
+    match reply {
+        Answered::Written(replies) => split(replies),
+        error => [error].into(),
+    }
+}
+
 /// Returns the replies of the commands of a program. One that cannot be decoded ends them, as an `Answered::Value`.
 fn split(mut written: Bytes) -> VecDeque<Answered> {
     let mut replies = VecDeque::new();
@@ -263,6 +271,29 @@ pub(super) fn merged(merge: &Merge, values: Vec<Value>) -> Value {
 
 /// Error prefix for a command that may have been executed, or may still be.
 const INDETERMINATE: &str = "INDETERMINATE";
+/// The beginnings of the errors after which client libraries send a command again, or its whole pipeline.
+const RETRIED: [&str; 2] = ["CLUSTERDOWN ", "TRYAGAIN "];
+/// The beginnings of the other errors that depend on the state of the cluster.
+const NOT_RETRIED: [&str; 4] = [INDETERMINATE, "PARTIAL ", "ERR timed out", "ERR session expired"];
+/// The error of the commands behind one that [stops its pipeline](stops_pipeline).
+pub(super) const NOT_EXECUTED: &str =
+    "TRYAGAIN not executed, because an earlier command has failed; connect again";
+
+/// True for a refusal that a single Redis would not give, and for an unknown outcome.
+#[inline]
+pub(super) fn stops_pipeline(reply: &Value) -> bool {
+    matches!(reply, Value::Error(text) if RETRIED.iter().chain(&NOT_RETRIED).any(|start| text.starts_with(start)))
+}
+
+/// Returns the error that replaces a reply if that invites a retry.
+pub(super) fn as_partial(reply: &Answered) -> Option<Answered> {
+    let Answered::Value(Value::Error(text)) = reply else { return None };
+    let why = RETRIED.iter().find_map(|start| text.strip_prefix(start))?;
+    Some(Answered::Value(Value::Error(format!(
+        "PARTIAL a shard has not executed this command, but other shards may have executed parts of it, or later \
+         commands; repeat only the commands that have failed: {why}"
+    ))))
+}
 
 /// Converts the error of a failed call for the client.
 pub(super) fn failed(error: &GatewayError, slot: u16, server: &RedisServer) -> Value {

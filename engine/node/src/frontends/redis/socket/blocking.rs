@@ -32,6 +32,8 @@ const HOLD_MS: u64 = 2_000;
 /// Time for which a woken command lets earlier ones go first, and the pause between two looks.
 const TURN_MAX: Duration = Duration::from_millis(250);
 const TURN_PAUSE: Duration = Duration::from_millis(1);
+/// Time for which the reply to a timeout waits for its sign of life.
+const SIGN_WAIT_MAX: Duration = Duration::from_millis(250);
 
 const READ: Access = Access::Read(ReadConsistency::Linearizable);
 const WRITE: Access = Access::Write(WriteConsistency::Strong);
@@ -47,6 +49,8 @@ pub(super) struct Blocked {
     /// Valid until the connection has sent [`Interruption::Gone`].
     pub fd: RawFd,
     pub interruptions: (flume::Sender<Interruption>, flume::Receiver<Interruption>),
+    /// The write that follows a timeout.
+    pub sign_of_life: Option<Program>,
     pub _memory: Option<Reservation>,
 }
 
@@ -93,6 +97,12 @@ impl Blocked {
             }
         };
         self.end(&waiter, &stay);
+        if let Some(program) = self.sign_of_life.take().filter(|_| reply == Some(Value::NullArray)) {
+            let (gateway, namespace) = (&self.server.gateway, waiter.block().namespace);
+            let (shard, op) =
+                (gateway.shard_of_slot(program.slot), Op::Execute { program, consistency: WRITE });
+            within(SIGN_WAIT_MAX, gateway.call(Mode::Proxy, namespace, shard, op)).await;
+        }
         (waiter, reply)
     }
 

@@ -2,6 +2,7 @@
 //!
 //! **Order.** Replies are sent in the order of the commands. The commands of one shard take effect in their
 //! order (`lanes`). A command with several steps waits for all earlier ones, and all later ones wait for it.
+//! After a failure, later commands are refused (`stopping`).
 //!
 //! A short read with no earlier command in progress is answered as it is parsed, if its data are in this core's memory.
 //!
@@ -17,7 +18,9 @@ mod pubsub;
 mod queue;
 mod receive;
 mod short_reads;
+mod stopping;
 mod tracking;
+mod transaction;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -33,7 +36,7 @@ use net::protocol::Op;
 use net::resp::{RequestDecoder, Value, Version};
 use net::transport::Socket;
 
-use super::answers::Answered;
+use super::answers::{Answered, stops_pipeline};
 use super::lanes::{KEPT_ENTRIES, Lanes};
 use super::wait::{self, Written};
 use super::work::Work;
@@ -102,11 +105,14 @@ struct Connection {
     resumed_us: u64,
     /// True if the last command in progress must be answered before the next one is read.
     alone: bool,
-    /// True after the QUIT of a client that has logged in. It may take its time to read the replies.
+    /// True after the QUIT or the failed pipeline of a client that has logged in. It may take its time to read the replies.
     has_quit: bool,
     /// The blocking command in progress, and what is known from the last one.
     blocking: Option<blocking::Running>,
     habit: Habit,
+    last_seen: Option<blocking::Seen>,
+    finishing: Option<Box<transaction::Finishing>>,
+    stopping: Option<Box<stopping::Stopping>>,
     subscribed: Option<Box<pubsub::Subscribed>>,
     monitor: Option<Box<monitor::Monitor>>,
     tracked: Option<Box<tracking::Tracked>>,
@@ -182,6 +188,9 @@ impl Connection {
             has_quit: false,
             blocking: None,
             habit: Habit::default(),
+            last_seen: None,
+            finishing: None,
+            stopping: None,
             subscribed: None,
             monitor: None,
             tracked: None,
@@ -200,10 +209,7 @@ impl Connection {
         }
         self.is_scarce = self.memory.is_scarce();
         self.woken_us = None;
-        // The commands in the socket have waited too. Serving them would keep the client behind long after the overload.
-        if self.lanes.receive(cx) && !self.is_within_limits() {
-            self.lanes.set_shedding(true);
-        }
+        self.lanes.receive(cx);
         self.collect(cx);
         // All commands that have arrived are queued first, so that they share their requests.
         let (commands, is_blocked) = self.take_commands(cx);
@@ -219,7 +225,8 @@ impl Connection {
         self.watch_client(cx);
         let has_more = [self.poll_messages(cx), self.poll_monitor(cx), has_notices].contains(&true);
         let was_full = has_more || self.output_room() == 0;
-        let has_sent = self.flush(cx);
+        let keeps_replies = self.stopping.is_some() && self.poll_stopping(cx);
+        let has_sent = !keeps_replies && self.flush(cx);
         let waited_for_room = is_blocked || was_full || self.lanes.lacks_room();
         if waited_for_room && (has_collected || has_sent) {
             cx.waker().wake_by_ref();
@@ -312,10 +319,7 @@ impl Connection {
             match self.receive(cx) {
                 Poll::Ready(Ok(())) => {}
                 Poll::Ready(Err(_)) => self.phase = Phase::Broken,
-                Poll::Pending => {
-                    self.lanes.set_shedding(false);
-                    break;
-                }
+                Poll::Pending => break,
             }
         }
         (commands, false)
@@ -326,7 +330,10 @@ impl Connection {
         // Nothing is received meanwhile, so all reads can check their lease against the same time.
         let (mut started, time) = (0, BatchTime::default());
         while started < most && self.has_room() && matches!(self.phase, Phase::Open | Phase::Ended) {
-            let Some(decided) = self.waiting.take().or_else(|| self.decide()) else { break };
+            let waiting = self.waiting.take();
+            let waiting =
+                waiting.map(|it| if self.is_stopped() { self.refuse(it.bytes, it.silent) } else { it });
+            let Some(decided) = waiting.or_else(|| self.decide()) else { break };
             if !self.may_start(&decided.action) {
                 self.waiting = Some(decided);
                 break;
@@ -360,6 +367,10 @@ impl Connection {
         match self.decoder.decode(&mut self.input) {
             Ok(Some(args)) => {
                 let own: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
+                if self.is_stopped() {
+                    self.session.count_command();
+                    return Some(self.refuse(own, self.session.is_silent()));
+                }
                 let queued = self.session.held_bytes();
                 self.session.is_idle = self.under_way.is_empty();
                 let action = self.session.command(args, &*self.server);
@@ -389,17 +400,15 @@ impl Connection {
 
     fn may_start(&self, action: &Action) -> bool {
         match action {
-            Action::Execute(Some(_), ..) if self.session.namespace_before_exec.is_some() => {
-                self.under_way.is_empty()
-            }
+            // Such a reply, as that of `PING` on a node that is down, is a failure like that of a task.
+            Action::Reply(reply) if stops_pipeline(reply) => self.under_way.is_empty() || self.is_stopped(),
+            Action::Execute(..) if self.session.rest.is_some() => self.under_way.is_empty(),
             Action::Reply(_) | Action::Close(_) | Action::Cut | Action::Execute(None, ..) => true,
             Action::Call(_) | Action::Amended(..) | Action::Calls(..) | Action::Execute(Some(_), ..) => {
                 self.lanes.admits()
             }
             Action::PubSub(change) => self.under_way.is_empty() && !self.needs_last_messages(change),
-            Action::Read(_) | Action::Watch(..) | Action::Task(_) | Action::Block(_) => {
-                self.under_way.is_empty()
-            }
+            _ => self.under_way.is_empty(),
         }
     }
 
@@ -421,6 +430,10 @@ impl Connection {
                 let action = self.session.send_read(spec, &*self.server);
                 return self.begin(cx, Decided { action, silent, version, bytes }, time);
             }
+            Action::Later(spec, args) => {
+                let action = self.session.change_node(spec, &args, &*self.server);
+                return self.begin(cx, Decided { action, silent, version, bytes }, time);
+            }
             action => {
                 silent |= matches!(action, Action::Cut);
                 self.begin_action(action)
@@ -440,7 +453,10 @@ impl Connection {
     #[inline]
     fn begin_action(&mut self, action: Action) -> (Work, usize) {
         match action {
-            Action::Reply(value) => (Work::Reply(value), 0),
+            Action::Reply(value) => {
+                self.alone = stops_pipeline(&value) && !self.is_stopped();
+                (Work::Reply(value), 0)
+            }
             Action::Close(value) => {
                 self.has_quit = !matches!(value, Value::Error(_)) && self.session.is_authenticated();
                 self.phase = Phase::Closing;
@@ -454,20 +470,18 @@ impl Connection {
             Action::Amended(call, amendment) => {
                 (Work::Call.finished(Finish::One(amendment)), self.push([call]))
             }
-            Action::Read(_) => unreachable!("a read is answered at once, or becomes a call"),
+            Action::Read(_) | Action::Later(..) => {
+                unreachable!("it is answered at once, or becomes another action")
+            }
             Action::Calls(calls, merge) => (Work::Calls(merge), self.push(calls)),
             Action::Watch(calls, keys) => {
                 self.alone = true;
                 (Work::Watch(keys), self.push(calls))
             }
             Action::Execute(call, parts, amendments) => {
-                let work = match self.session.namespace_before_exec.take() {
-                    Some(former) => {
-                        self.alone = true;
-                        Work::Selecting(parts, former)
-                    }
-                    None => Work::Execute(parts),
-                };
+                self.finishing = self.session.rest.take().map(|rest| transaction::Finishing::new(*rest));
+                self.alone = self.finishing.is_some();
+                let work = Work::Execute(parts);
                 (
                     if amendments.is_empty() { work } else { work.finished(Finish::Each(amendments)) },
                     self.push(call),
@@ -541,7 +555,11 @@ impl Connection {
         if self.waits_for_client {
             self.resumed_us = self.server.now_us();
         }
-        if self.alone && (self.poll_blocking(cx).is_pending() || self.poll_change(cx).is_pending()) {
+        if self.alone
+            && [Self::poll_blocking, Self::poll_transaction, Self::poll_change]
+                .iter()
+                .any(|poll| poll(self, cx).is_pending())
+        {
             return false;
         }
         while (self.tracked.is_none() || self.may_reply(cx))
@@ -558,6 +576,9 @@ impl Connection {
             if let Some(word) = reply.error_word() {
                 self.server.registry().note_error(word);
             }
+            if self.has_failed(&reply) {
+                self.on_failure(cx, entry.silent || !self.under_way.is_empty());
+            }
             let now_us = *now_us.get_or_insert_with(|| self.server.now_us());
             let begun_us = entry.begun_us.max(self.resumed_us);
             self.server.record(&entry.trace, begun_us, now_us, &reply, &self.session);
@@ -567,23 +588,5 @@ impl Connection {
         }
         self.waits_for_client = !self.under_way.is_empty() && self.output_room() == 0;
         self.under_way.len() < before
-    }
-
-    /// Sends as much of the output as the kernel accepts. Returns true if it accepted any.
-    fn flush(&mut self, cx: &mut Context<'_>) -> bool {
-        let before = self.output.len();
-        while !self.output.is_empty() && self.phase != Phase::Broken {
-            match self.stream.poll_write(cx, self.output.front()) {
-                Poll::Ready(Ok(count)) if count > 0 => self.output.advance(count),
-                Poll::Ready(_) => self.phase = Phase::Broken,
-                Poll::Pending => break,
-            }
-        }
-        let sent = before - self.output.len();
-        if sent > 0 {
-            self.reader = Reader::Reading;
-            self.server.registry().traffic.own().bytes_out.fetch_add(u64_of(sent), Ordering::Relaxed);
-        }
-        sent > 0
     }
 }

@@ -10,10 +10,11 @@
 //! A split would give later calls for a key another lane than earlier ones. So after a change of the cluster
 //! map, no call is admitted until all lanes are empty.
 //!
-//! A connection whose requests are served is only slowed down, however long its pipeline is. When a shard refuses a request
-//! after a wait, the calls behind it are refused too, and so are those that the connection had no room to receive.
+//! A connection whose requests are served is only slowed down, however long its pipeline is. When a request fails, the
+//! calls behind it are refused (`failures`).
 
 mod batches;
+mod failures;
 mod order;
 
 use std::collections::VecDeque;
@@ -22,14 +23,13 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use net::protocol::{Answer, Op, Refusal};
-use net::resp::Value;
 
 use super::RedisServer;
-use super::answers::{Answered, answered, each, failed, of_transaction, refused, unexpected};
+use super::answers::{Answered, answered, each, of_transaction, unexpected};
 use crate::convert::LONG_STRING;
 use crate::core::ReadStart;
 use crate::driver::BatchTime;
-use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED, Receipts, needs_patience};
+use crate::driver::gateway::{self, GatewayError, Mode, Receipts, needs_patience};
 use crate::frontends::redis::batch::{Form, has_command};
 use crate::frontends::redis::{Call, batch, scripts};
 use crate::machine::early::MixedBatch;
@@ -41,8 +41,6 @@ use order::Fence;
 const BATCH_REPLY_BYTES_MAX: usize = 1 << 20;
 /// Expected length of a reply before the connection has read anything.
 const UNKNOWN_REPLY_BYTES: usize = 128 << 10;
-/// Limit on the calls that are refused because of one request: about as many as the buffers of a socket hold.
-const SHED_MAX: usize = 64 << 10;
 /// Number of entries for which an empty queue keeps its memory.
 pub(super) const KEPT_ENTRIES: usize = 8;
 
@@ -84,8 +82,6 @@ struct Sent {
     /// Number of calls in the request.
     count: usize,
     form: Form,
-    /// Number of calls that were in the lane when the request was sent.
-    waiting: usize,
     expected_bytes: usize,
     /// True for a write that may change nothing, and for its trial.
     is_poll: bool,
@@ -100,19 +96,21 @@ struct Replies {
     bytes: usize,
     /// The longest of the last few replies to reads.
     read_bytes: Option<usize>,
-    /// Number of further calls that are refused as busy.
-    to_shed: usize,
+    /// The number of the first call that has failed, and that of the last write that may have taken effect.
+    failed: Option<u64>,
+    last_write: Option<u64>,
     polls: Polls,
 }
 
 impl Replies {
-    /// Adds the refusal of the next call.
-    #[cold]
-    fn shed(&mut self, longest: &batch::Longest) {
-        let reply = Answered::Value(Value::Error(refused(&OVERLOADED, longest)));
-        self.to_shed -= 1;
-        self.bytes += reply.bytes();
-        self.places.push_back(Some(reply));
+    /// Gives a call its reply, and returns the size of that.
+    #[inline]
+    fn put(&mut self, number: u64, reply: Answered) -> usize {
+        let (place, bytes) =
+            (usize::try_from(number - self.first).expect("a place in the queue"), reply.bytes());
+        self.bytes += bytes;
+        self.places[place] = Some(reply);
+        bytes
     }
 
     fn note_read(&mut self, bytes: usize) {
@@ -150,22 +148,8 @@ impl Lanes {
         self.replies.places.len() >= batch::COMMANDS_MAX
     }
 
-    /// Starts or stops refusing the next calls as busy.
-    pub(crate) fn set_shedding(&mut self, is_shedding: bool) {
-        self.replies.to_shed = if is_shedding { SHED_MAX } else { 0 };
-    }
-
-    /// Queues a call, unless it is shed.
-    #[inline]
-    pub fn push(&mut self, call: Call) {
-        match self.replies.to_shed {
-            0 => self.queue(call),
-            _ => self.replies.shed(&self.server.longest),
-        }
-    }
-
     /// Queues a call behind those of its shard.
-    fn queue(&mut self, mut call: Call) {
+    pub fn push(&mut self, mut call: Call) {
         // The map may have changed while the command waited.
         self.epoch = self.server.gateway.epoch();
         call.shard = self.server.gateway.shard_of_slot(call.slot);
@@ -197,16 +181,10 @@ impl Lanes {
             ReadStart::Pending => {
                 let op = call.take_op();
                 let read = gateway.pending_read(self.mode, call.namespace, call.shard, op);
-                self.queue(call);
+                self.push(call);
                 let (lane, expected_bytes) = (&mut self.busy[0], self.replies.expected_bytes());
-                lane.sent = Some(Sent {
-                    call: read,
-                    count: 1,
-                    form: Form::Whole,
-                    waiting: 1,
-                    expected_bytes,
-                    is_poll: false,
-                });
+                lane.sent =
+                    Some(Sent { call: read, count: 1, form: Form::Whole, expected_bytes, is_poll: false });
                 lane.has_missed = true;
                 // The answer must wake this task.
                 self.receive(cx);
@@ -225,15 +203,13 @@ impl Lanes {
         }
     }
 
-    /// Takes over the answers that have arrived, so that they count as memory of the connection. Returns true if a shard
-    /// was too busy for a request that had waited.
-    pub fn receive(&mut self, cx: &mut Context<'_>) -> bool {
-        let mut is_overloaded = false;
+    /// Takes over the answers that have arrived, so that they count as memory of the connection.
+    pub fn receive(&mut self, cx: &mut Context<'_>) {
         self.busy.retain_mut(|lane| {
-            is_overloaded |= lane.receive(cx, &self.server, &mut self.replies);
+            lane.receive(cx, &self.server, &mut self.replies);
             !lane.queue.is_empty()
         });
-        is_overloaded
+        self.refuse_later();
     }
 
     /// Sends the next request of each idle lane, as long as the replies are expected to fit into `room` bytes.
@@ -246,6 +222,7 @@ impl Lanes {
         let time = BatchTime::default();
         let (is_held, mut has_ended) = (order::hold_back(busy), false);
         busy.retain_mut(|lane| {
+            lane.refuse_later(replies);
             if lane.sent.is_none() && *epoch != server.gateway.epoch() {
                 for (_, call) in &mut lane.queue {
                     call.shard = server.gateway.shard_of_slot(call.slot);
@@ -268,12 +245,14 @@ impl Lanes {
                     lane.send_batch(server, &time, *mode, reads_max, reply_bytes, &replies.polls);
                 }
                 lane.receive(cx, server, replies);
+                lane.refuse_later(replies);
                 lane.has_missed = is_tried_alone && lane.sent.is_some();
                 has_ended |= lane.sent.is_none();
                 expected += expected_of(lane);
             }
             !lane.queue.is_empty()
         });
+        self.refuse_later();
         // No answer will wake the calls that waited for those.
         if is_held && has_ended {
             cx.waker().wake_by_ref();
@@ -282,6 +261,9 @@ impl Lanes {
 
     /// Takes the replies to the next `count` calls, if all of them have arrived.
     pub fn take(&mut self, count: usize) -> Option<impl Iterator<Item = Answered> + use<'_>> {
+        if self.is_stopped() && !self.replies.settle(count, !self.busy.is_empty()) {
+            return None;
+        }
         let Replies { places, first, bytes, .. } = &mut self.replies;
         let taken: Option<usize> = places.range(..count).map(|it| it.as_ref().map(Answered::bytes)).sum();
         *bytes -= taken?;
@@ -308,8 +290,7 @@ impl Lanes {
             return Poll::Ready(());
         }
         let ready = self.answered();
-        if ready > 0 {
-            drop(self.take(ready));
+        if ready > 0 && self.take(ready).is_some() {
             cx.waker().wake_by_ref();
         }
         Poll::Pending
@@ -374,8 +355,8 @@ impl Lane {
         if let Some(trial) = is_poll.then(|| polls.trial(first.namespace, first.slot, &op)).flatten() {
             self.tried = Some(Box::new((std::mem::replace(&mut op, trial), mode)));
         }
-        let (call, waiting) = (self.call(server, time, mode, op), self.queue.len());
-        self.sent = Some(Sent { call, count, form, waiting, expected_bytes: reads * reply_bytes, is_poll });
+        let call = self.call(server, time, mode, op);
+        self.sent = Some(Sent { call, count, form, expected_bytes: reads * reply_bytes, is_poll });
     }
 
     /// Starts a request for the first calls.
@@ -390,11 +371,11 @@ impl Lane {
         }
     }
 
-    /// Handles the answer to the request in flight, if it has arrived. Returns true if it is [`OVERLOADED`].
-    fn receive(&mut self, cx: &mut Context<'_>, server: &RedisServer, replies: &mut Replies) -> bool {
-        let Some(sent) = &mut self.sent else { return false };
-        let Poll::Ready(result) = Pin::new(&mut sent.call).poll(cx) else { return false };
-        let Sent { count, form, waiting, expected_bytes, is_poll, .. } = *sent;
+    /// Handles the answer to the request in flight, if it has arrived.
+    fn receive(&mut self, cx: &mut Context<'_>, server: &RedisServer, replies: &mut Replies) {
+        let Some(sent) = &mut self.sent else { return };
+        let Poll::Ready(result) = Pin::new(&mut sent.call).poll(cx) else { return };
+        let Sent { count, form, expected_bytes, is_poll, .. } = *sent;
         self.sent = None;
         match (self.tried.take(), &result) {
             (Some(_), Ok(answer @ Answer::Executed { replies: Some(_), .. })) => {
@@ -403,7 +384,7 @@ impl Lane {
             (Some(_), Err(error)) if error.follows_a_wait() => {}
             (Some(tried), _) => {
                 let call = self.call(server, &BatchTime::default(), tried.1, tried.0);
-                self.sent = Some(Sent { call, count, form, waiting, expected_bytes, is_poll });
+                self.sent = Some(Sent { call, count, form, expected_bytes, is_poll });
                 return self.receive(cx, server, replies);
             }
             (None, Ok(answer)) if is_poll => replies.polls.on_answer(answer, false),
@@ -416,15 +397,11 @@ impl Lane {
                     let call = self.call(server, &BatchTime::default(), mode, mixed.on_reads(answer));
                     replies.bytes += mixed.reply_bytes();
                     let expected_bytes = expected_bytes.saturating_sub(mixed.reply_bytes());
-                    self.sent =
-                        Some(Sent { call, count, form: Form::Mixed, waiting, expected_bytes, is_poll });
+                    self.sent = Some(Sent { call, count, form: Form::Mixed, expected_bytes, is_poll });
                     self.mixed = Some(mixed);
                     return self.receive(cx, server, replies);
                 }
-                (Ok(answer), _) => {
-                    self.answer_mixed(replies, &mixed, answer);
-                    return false;
-                }
+                (Ok(answer), _) => return self.answer_mixed(replies, &mixed, answer),
                 (Err(_), _) => {}
             }
         }
@@ -437,11 +414,8 @@ impl Lane {
                 self.alone = count;
             }
             Ok(answer) => self.answer_batch(replies, count, form, answer),
-            // The calls behind the request have waited just as long. Each batch must not wait again.
-            Err(error) if error.follows_a_wait() => {
-                self.fail(replies, waiting, &error, server);
-                return error == GatewayError::Refused(OVERLOADED);
-            }
+            // The calls must not wait again, one after the other.
+            Err(error) if error.follows_a_wait() => self.fail(replies, count, &error, server),
             // Nothing was executed, and the reason may concern only some of the calls: a key that is too long,
             // a full disk, a split.
             Err(GatewayError::Refused(refusal)) if count > 1 && !matches!(refusal, Refusal::Busy { .. }) => {
@@ -452,14 +426,6 @@ impl Lane {
                 self.queue[0].1.make_program()
             }
             Err(error) => self.fail(replies, count, &error, server),
-        }
-        false
-    }
-
-    /// Ends the first `count` calls with an error.
-    fn fail(&mut self, replies: &mut Replies, count: usize, error: &GatewayError, server: &RedisServer) {
-        for _ in 0..count {
-            self.answer(replies, |call| Answered::Value(failed(error, call.slot, server)));
         }
     }
 
@@ -495,32 +461,15 @@ impl Lane {
         if self.fences.front().is_some_and(|(fence, _)| *fence == number) {
             self.fences.pop_front();
         }
-        let reply = reply(&call);
-        let bytes = reply.bytes();
-        replies.bytes += bytes;
-        if !call.touches.write {
-            replies.note_read(bytes);
+        let bytes = replies.put(number, reply(&call));
+        match call.touches.write {
+            true => replies.last_write = replies.last_write.max(Some(number)),
+            false => replies.note_read(bytes),
         }
-        let place = usize::try_from(number - replies.first).expect("a place in the queue");
-        replies.places[place] = Some(reply);
     }
 }
 
 /// Returns the mode for a request of a connection. In Redis Cluster, every node takes a message for every channel.
 fn mode_for(op: &Op, mode: Mode) -> Mode {
     if mode == Mode::LocalOnly && has_command(op, &["publish"]) { Mode::Proxy } else { mode }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shed_call_is_answered_behind_the_earlier_ones() {
-        let mut replies = Replies { places: [None].into(), to_shed: 1, ..Replies::default() };
-        replies.shed(&batch::Longest { key_bytes: 1, value_bytes: 1 });
-        let [None, Some(reply)] = replies.places.make_contiguous() else { panic!("two places") };
-        assert_eq!((reply.error_word(), reply.bytes()), (Some("TRYAGAIN"), replies.bytes));
-        assert_eq!(replies.to_shed, 0);
-    }
 }

@@ -21,13 +21,14 @@ use net::protocol::{Answer, ClusterOp, Op, ReadConsistency, Refusal};
 use net::resp::Value;
 use net::slot::{SLOT_COUNT, slot_of};
 
-use super::RedisServer;
 use super::answers::{failed, unexpected};
+use super::{RedisServer, wall_us};
 use crate::access::users;
 use crate::access::watch::unconfirmed_in;
 use crate::driver::executor;
 use crate::driver::gateway::{GatewayError, Mode};
 use crate::frontends::redis::action::Scan;
+use crate::frontends::redis::leaderships::{KEYS_COVERS_US, SCAN_COVERS_US};
 use crate::frontends::redis::values::number;
 use crate::frontends::redis::{Port, Task};
 use crate::machine::HashPosition;
@@ -64,7 +65,14 @@ pub(super) async fn run(
     user: Option<String>,
     built_bytes: Rc<Cell<usize>>,
 ) -> Value {
-    let tasks = Tasks { server, cluster: port == Port::Cluster, built_bytes };
+    // A client flushes one node after the other, so a shard whose leadership moves could miss its turn.
+    let cluster = port == Port::Cluster && !matches!(task, Task::Flush { .. });
+    let led_since_us = match &task {
+        Task::Keys { .. } => Some(wall_us().saturating_sub(KEYS_COVERS_US)),
+        Task::Scan { scan, .. } => Some(scan.begun_us.unwrap_or_else(wall_us).saturating_sub(SCAN_COVERS_US)),
+        _ => None,
+    };
+    let tasks = Tasks { server, cluster, led_since_us, built_bytes };
     let is_one_shard = port == Port::OneShard;
     let result = match task {
         Task::Keys { namespace, pattern, consistency } if is_one_shard => {
@@ -100,6 +108,8 @@ pub(super) async fn run(
 struct Tasks {
     server: Rc<RedisServer>,
     cluster: bool,
+    /// In cluster mode, the command also covers the slots that this node has led since this time.
+    led_since_us: Option<u64>,
     /// Size of the reply so far, which counts as memory of the connection.
     built_bytes: Rc<Cell<usize>>,
 }
@@ -135,12 +145,17 @@ impl Tasks {
     /// Returns the shards to query, in slot order: all shards, or in cluster mode those led by this node.
     fn shards(&self) -> Vec<(u32, SlotRange)> {
         let mut shards = self.server.gateway.shards();
-        shards.retain(|(shard, _)| !self.cluster || self.server.gateway.is_local(*shard));
+        let has_led =
+            |slots| self.led_since_us.is_some_and(|us| self.server.registry.leaderships.has_led(slots, us));
+        shards.retain(|(shard, slots)| {
+            !self.cluster || self.server.gateway.is_local(*shard) || has_led(*slots)
+        });
         shards
     }
 
     async fn ask(&self, namespace: u8, shard: u32, slot: u16, op: Op) -> Result<Answer, Value> {
-        let call = self.server.gateway.call(RedisServer::mode(self.cluster), namespace, shard, op);
+        let mode = RedisServer::mode(self.cluster && self.led_since_us.is_none());
+        let call = self.server.gateway.call(mode, namespace, shard, op);
         call.await.map_err(|error| failed(&error, slot, &self.server))
     }
 
@@ -324,7 +339,7 @@ impl Tasks {
         sum
     }
 
-    /// Returns one of the first keys from a random slot on, or of a larger page of their last slot. The search continues to the
+    /// Returns one of the first keys from a random slot on, or of their last slot. The search continues to the
     /// last slot, and then from the first slot up to the random one.
     async fn random_key(&self, namespace: u8, consistency: ReadConsistency) -> Result<Value, Value> {
         let shards = self.shards();
@@ -341,19 +356,43 @@ impl Tasks {
             let mut walk = Walk::Sharded(all_keys(slots));
             while let Some(mut keys) = self.next_keys(namespace, &mut walk, RANDOM_KEYS, consistency).await? {
                 if let Some(last) = keys.last() {
-                    // The page may end within a slot. A walk over the whole slot could take seconds.
-                    let slot = slot_of(last);
-                    let mut walk = Walk::Sharded(all_keys((slot, slot)));
-                    keys.extend(
-                        self.next_keys(namespace, &mut walk, PAGE_KEYS, consistency)
-                            .await?
-                            .unwrap_or_default(),
-                    );
+                    // The page may end within a slot.
+                    keys.extend(self.keys_of_slot(namespace, slot_of(last), consistency).await?);
                     return Ok(Value::Bulk(keys.swap_remove(usize_of(random >> 48) % keys.len())));
                 }
             }
         }
         Ok(Value::Null)
+    }
+
+    /// Returns the keys of a slot; of a crowded one, those from a random cursor on.
+    async fn keys_of_slot(
+        &self,
+        namespace: u8,
+        slot: u16,
+        consistency: ReadConsistency,
+    ) -> Result<Vec<Bytes>, Value> {
+        let mut walk = Walk::Sharded(all_keys((slot, slot)));
+        let first = self.next_keys(namespace, &mut walk, PAGE_KEYS, consistency).await?.unwrap_or_default();
+        // Only a crowded slot is worth a page in the order of hashes, which walks over all its keys.
+        if walk.is_over() {
+            return Ok(first);
+        }
+        // Such a page has an eighth of the slot. The first keys must be in as many pages as the others.
+        let hashes = HashPosition { slot: 1, hash: 0 }.cursor();
+        let hash = (u64::from_le_bytes(random_bytes()) % (hashes + hashes / 8)).saturating_sub(hashes / 8);
+        let (cursor, count) = (HashPosition { slot, hash }.cursor(), RANDOM_KEYS);
+        let scan = Scan {
+            namespace,
+            is_one_shard: false,
+            cursor,
+            pattern: None,
+            count,
+            kind: None,
+            consistency,
+            begun_us: None,
+        };
+        Ok(self.scan_by_hash(&scan).await?.1)
     }
 
     /// Returns the first keys of a slot.

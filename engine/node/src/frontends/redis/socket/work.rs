@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use net::resp::Value;
 
-use super::answers::{Answered, executed, finished, merged, unexpected};
+use super::answers::{Answered, executed, finished, merged, of_commands, unexpected};
 use crate::frontends::redis::values::value_bytes;
 use crate::frontends::redis::{Finish, Merge, Session};
 
@@ -18,8 +18,8 @@ pub(super) enum Work {
     Calls(Merge),
     Watch(Vec<(u8, Bytes)>),
     Execute(Vec<Option<Value>>),
-    /// A transaction that may select another namespace, and the former one.
-    Selecting(Vec<Option<Value>>, u8),
+    /// The complete reply of a transaction, until it is taken.
+    Answered(Option<Answered>),
     Task(Pin<Box<dyn Future<Output = Value>>>),
     Finished(Box<Work>, Finish),
 }
@@ -34,7 +34,8 @@ impl Work {
     pub fn bytes(&self) -> usize {
         match self {
             Work::Reply(value) => value_bytes(value),
-            Work::Execute(parts) | Work::Selecting(parts, _) => parts.iter().flatten().map(value_bytes).sum(),
+            Work::Execute(parts) => parts.iter().flatten().map(value_bytes).sum(),
+            Work::Answered(reply) => reply.as_ref().map_or(0, Answered::bytes),
             Work::Watch(keys) => keys.iter().map(|(_, key)| key.len()).sum(),
             Work::Call | Work::Calls(_) | Work::Task(_) => 0,
             Work::Finished(work, _) => work.bytes(),
@@ -53,17 +54,13 @@ impl Work {
             Work::Reply(value) => std::mem::replace(value, Value::Null),
             Work::Call => return Poll::Ready(replies.next().expect("one call")),
             Work::Calls(merge) => merged(merge, replies.map(Answered::into_value).collect()),
-            Work::Watch(keys) => {
-                watched(replies.map(Answered::into_value).collect(), std::mem::take(keys), session)
-            }
+            Work::Watch(keys) => watched(
+                replies.flat_map(of_commands).map(Answered::into_value),
+                std::mem::take(keys),
+                session,
+            ),
             Work::Execute(parts) => return Poll::Ready(executed(std::mem::take(parts), replies.next())),
-            Work::Selecting(parts, former) => {
-                let program = replies.next();
-                if matches!(program, Some(Answered::Value(_))) {
-                    session.namespace = *former;
-                }
-                return Poll::Ready(executed(std::mem::take(parts), program));
-            }
+            Work::Answered(reply) => return Poll::Ready(reply.take().expect("it is polled once")),
             Work::Task(task) => return task.as_mut().poll(cx).map(Answered::Value),
             Work::Finished(work, finish) => {
                 return work.poll(cx, replies, session).map(|reply| finished(finish, reply));
@@ -74,17 +71,17 @@ impl Work {
 }
 
 /// Handles the versions of the watched keys.
-fn watched(values: Vec<Value>, keys: Vec<(u8, Bytes)>, session: &mut Session) -> Value {
-    let mut versions = Vec::with_capacity(keys.len());
-    for (value, (namespace, key)) in values.into_iter().zip(keys) {
-        match value {
-            Value::Integer(version) => {
-                versions.push((namespace, key, u64::try_from(version).unwrap_or_default()));
+fn watched(mut values: impl Iterator<Item = Value>, keys: Vec<(u8, Bytes)>, session: &mut Session) -> Value {
+    for (namespace, key) in keys {
+        match values.next() {
+            Some(Value::Integer(version)) => {
+                session.watched.add(namespace, key, u64::try_from(version).unwrap_or_default());
             }
-            Value::Error(_) => return value,
-            _ => return unexpected(),
+            other => {
+                session.watched.fail();
+                return other.filter(|it| matches!(it, Value::Error(_))).unwrap_or_else(unexpected);
+            }
         }
     }
-    session.watch_versions(versions);
     Value::OK
 }

@@ -19,12 +19,13 @@ fn own_replies_of_a_transaction_are_limited_and_its_other_commands_still_run() {
         }
         client.reply("SELECT 3");
         client.reply("GET foo");
-        let Action::Execute(Some(call), parts, _) = client.say("EXEC") else { panic!() };
+        let Action::Execute(Some(_), mut parts, _) = client.say("EXEC") else { panic!() };
+        client.finish(&mut parts);
         let replies: Vec<Value> = parts.into_iter().flatten().collect();
         let answered = replies.iter().take_while(|reply| !is_too_long(reply)).count();
         assert!((10..count).contains(&answered), "{answered} of {command}");
         assert!(replies[answered..count].iter().all(is_too_long), "{command}");
-        assert_eq!((&replies[count], call.namespace), (&Value::OK, 3));
+        assert_eq!((&replies[count], client.session.namespace), (&Value::OK, 3));
     }
 }
 

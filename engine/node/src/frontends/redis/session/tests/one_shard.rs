@@ -6,7 +6,7 @@ use super::*;
 use crate::frontends::redis::action::Amendment;
 use crate::frontends::redis::batch::{self, Form, Longest, Plan, Planner};
 
-fn on(port: Port) -> Client {
+pub(super) fn on(port: Port) -> Client {
     let mut client = Client::plain();
     client.node.registry.open_one_shard(&"127.0.0.1:62791".parse().unwrap());
     client.session = Session::new(port, client.session.row.clone(), &client.node);
@@ -50,6 +50,7 @@ fn transaction_uses_one_database() {
         client.reply(line);
     }
     assert_eq!(summary(&call(&mut client, "EXEC").op), (1024, "RINGKV.ONESHARD SET KEYS DEL".to_owned()));
+    client.finish(&mut vec![None; 5]);
     for line in ["MULTI", "SET foo 1", "SELECT 3", "DBSIZE"] {
         client.reply(line);
     }

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
 use glommio::task::JoinHandle;
+use net::protocol::Program;
 use net::resp::{Value, Version};
 use net::slot::slot_of;
 
@@ -25,6 +27,11 @@ const AHEAD_BYTES_MAX: usize = 1 << 20;
 const UNRESERVED_BYTES_MAX: usize = 8 << 10;
 const NO_MEMORY: &str = "TRYAGAIN the blocking commands of this node use all their memory; let fewer clients wait, or for \
                          fewer keys, or raise limits.client_bytes_max";
+/// A consumer that repeats a shorter wait resets its idle time only this often, because each reset is a write.
+const SEEN_PAUSE: Duration = Duration::from_secs(1);
+
+/// The start of the last `XREADGROUP` that resets its consumer's idle time, and the program for that.
+pub(super) type Seen = Box<(Instant, Program)>;
 
 /// The task of a blocking command. Dropping this tells it that the client is gone.
 pub(super) struct Running {
@@ -66,6 +73,7 @@ impl Connection {
             row: self.session.row.clone(),
             fd: self.stream.as_raw_fd(),
             interruptions: (sender.clone(), receiver),
+            sign_of_life: self.sign_of_life(&block),
             _memory: memory,
         };
         let task = if block.is_spread {
@@ -75,6 +83,20 @@ impl Connection {
         };
         self.blocking = Some(Running { task: task.detach(), interruptions: sender });
         None
+    }
+
+    /// Returns the write that must follow the timeout of a command, if one is due by then.
+    fn sign_of_life(&mut self, block: &Block) -> Option<Program> {
+        let (timeout, program) = (block.timeout?, self.session.sign_of_life(block)?);
+        let is_recent =
+            |seen: &Seen| seen.0.elapsed().saturating_add(timeout) < SEEN_PAUSE && seen.1 == program;
+        if self.last_seen.as_ref().is_some_and(is_recent) {
+            return None;
+        }
+        // Nothing accounts for the memory of a long one.
+        let is_short = program.payload_bytes() <= UNRESERVED_BYTES_MAX / 8;
+        self.last_seen = is_short.then(|| Box::new((Instant::now(), program.clone())));
+        Some(program)
     }
 
     /// Gives the blocking command its reply when it has ended.

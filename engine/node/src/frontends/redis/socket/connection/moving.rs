@@ -109,6 +109,7 @@ impl Connection {
                 && self.phase == Phase::Open
                 && self.session.is_authenticated()
                 && self.waiting.is_none()
+                && !self.is_stopped()
                 && self.blocking.is_none()
                 && self.subscribed.is_none()
                 && self.session.tracking.is_none()

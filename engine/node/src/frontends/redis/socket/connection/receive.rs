@@ -1,4 +1,4 @@
-//! Receiving data, either into a buffer that all connections of a core share, or into one that grows with a
+//! Sending and receiving. Data are received either into a buffer that all connections of a core share, or into one that grows with a
 //! long request.
 //!
 //! Most client libraries send a whole pipeline before they read the first reply. If the node only stopped
@@ -103,6 +103,24 @@ impl Connection {
             cx.waker().wake_by_ref();
         }
         false
+    }
+
+    /// Sends as much of the output as the kernel accepts. Returns true if it accepted any.
+    pub(super) fn flush(&mut self, cx: &mut Context<'_>) -> bool {
+        let before = self.output.len();
+        while !self.output.is_empty() && self.phase != Phase::Broken {
+            match self.stream.poll_write(cx, self.output.front()) {
+                Poll::Ready(Ok(count)) if count > 0 => self.output.advance(count),
+                Poll::Ready(_) => self.phase = Phase::Broken,
+                Poll::Pending => break,
+            }
+        }
+        let sent = before - self.output.len();
+        if sent > 0 {
+            self.reader = Reader::Reading;
+            self.server.registry().traffic.own().bytes_out.fetch_add(u64_of(sent), Ordering::Relaxed);
+        }
+        sent > 0
     }
 
     /// Moves a short rest of the input out of its buffer. A few bytes must not keep a whole buffer in memory.

@@ -45,10 +45,10 @@ impl Lane {
             Plan::Mixed(combined, mixed, op) => {
                 let mode =
                     self.queue.range(..combined).fold(mode, |mode, (_, call)| mode_for(&call.op, mode));
-                let (count, form, waiting) = (mixed.count(), Form::EarlyReads(mode), self.queue.len());
+                let (count, form) = (mixed.count(), Form::EarlyReads(mode));
                 let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
                 let (call, expected_bytes) = (self.call(server, time, mode, op), reads * reply_bytes);
-                self.sent = Some(Sent { call, count, form, waiting, expected_bytes, is_poll: false });
+                self.sent = Some(Sent { call, count, form, expected_bytes, is_poll: false });
                 self.mixed = Some(mixed);
             }
         }

@@ -75,8 +75,7 @@ impl Tasks {
     pub(super) async fn flush(&self, namespace: Option<u8>) -> Value {
         let (mut under_way, pages) = (Vec::new(), Rc::new(Pages::default()));
         for (shard, slots) in self.shards() {
-            // The node finishes the slots that it has begun, also if another one leads them by then.
-            let (tasks, pages) = (Tasks { cluster: false, ..self.clone() }, Rc::clone(&pages));
+            let (tasks, pages) = (self.clone(), Rc::clone(&pages));
             under_way.push(glommio::spawn_local(async move {
                 let namespaces = match namespace {
                     Some(namespace) => vec![namespace],

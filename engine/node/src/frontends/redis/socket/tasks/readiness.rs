@@ -36,6 +36,8 @@ pub(crate) fn follow_readiness(gateway: &Gateway, registry: &Arc<Registry>) {
                     registry.tell_idle((wall_us() / 1000).saturating_sub(timeout / 1_000_000));
                 }
             }
+            let led = gateway.shards().into_iter().filter(|(shard, _)| gateway.is_local(*shard));
+            registry.leaderships.observe(wall_us(), led.map(|(_, slots)| slots));
             let before = std::mem::replace(&mut expired, gateway.expired_keys());
             registry.expired.fetch_add(expired.saturating_sub(before), Ordering::Relaxed);
             registry.vitals.observe(Observation {
