@@ -101,6 +101,6 @@ fn exec_executes_nothing_after_a_refused_watch() {
         other => Err(format!("{other:?}")),
     });
     let transaction = ["MULTI", &format!("INCR {far}"), "EXEC"];
-    assert_eq!(client.ask_all(&transaction)[2], Value::NullArray);
+    assert!(error_of(client.ask_all(&transaction).remove(2)).starts_with("EXECABORT"));
     assert_eq!(client.ask_all(&transaction)[2], Value::Array(vec![Value::Integer(1)]));
 }

@@ -57,10 +57,17 @@ fn transaction_loads_and_flushes_scripts() {
 
 #[test]
 fn transaction_flushes_a_one_shard_database_atomically() {
-    let cluster = start();
+    // The time of a script follows the request timeout.
+    let cluster =
+        Cluster::start(Settings { one_shard: true, request_timeout_ms: 20_000, ..Settings::single(4) });
     let mut client = Redis::connect(cluster.node(1).resp_one_shard);
     let pairs = String::from_iter((0..5_000).map(|key| format!(" key{key} 1")));
     client.ask_all(&["SELECT 1", "SET kept 1", "SELECT 0", &format!("MSET{pairs}"), "HSET hash f v"]);
+    // A page of this slot has more keys than one call of a Lua function takes.
+    for part in 0..7 {
+        let pairs = String::from_iter((0..10_000).map(|key| format!(" {{q}}{part}:{key} 1")));
+        assert_eq!(client.ask(&format!("MSET{pairs}")), Value::OK);
+    }
     // The script that flushes must not need further permissions.
     let login = ["ACL SETUSER app on >secret ~* +@all -eval -scan -del", "AUTH app secret"];
     assert_eq!(client.ask_all(&login), [Value::OK; 2]);

@@ -229,9 +229,7 @@ impl Session {
         }
         let is_watch = args[0].eq_ignore_ascii_case(b"watch");
         let action = self.look_up(args, node);
-        if is_watch && matches!(action, Action::Reply(Value::Error(_))) {
-            self.watched.fail();
-        }
+        self.watched.has_failed |= is_watch && matches!(action, Action::Reply(Value::Error(_)));
         action
     }
 

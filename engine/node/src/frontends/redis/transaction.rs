@@ -27,6 +27,9 @@ pub(super) use scripts::is_flush_mode;
 const SEVERAL_SLOTS: &str = "CROSSSLOT Keys in the transaction don't hash to the same slot";
 const ONE_DATABASE_NEEDED: &str = "ERR a transaction and its watched keys must use one database on this port, because each \
                                    database has its own shard";
+/// Not null: a pool may give the connection to a caller that has watched nothing, and so does not expect a conflict.
+const WATCH_FAILED: &str = "EXECABORT Transaction discarded because of: an earlier WATCH of this connection has failed; \
+                            repeat the transaction from its start";
 /// Limit on the arguments of a transaction, and on its watched keys. It leaves room for the directives of its program.
 pub(super) const ARGS_MAX: usize = PROGRAM_ARGS_MAX as usize - 1024;
 
@@ -109,6 +112,7 @@ impl Session {
 
     fn place_of(&self, spec: &CommandSpec) -> Place {
         match &spec.name[..] {
+            _ if spec.has_keys() => Place::Shard,
             name if name.starts_with("function|") && spec.flags.contains(CommandFlags::WRITE) => Place::Alone,
             name if name.starts_with("function|") || name.starts_with("script|") => Place::Task,
             _ if self.is_for_shard(spec) => Place::Shard,
@@ -165,15 +169,15 @@ impl Session {
         let Some(mut transaction) = self.transaction.take() else {
             return Value::error("ERR EXEC without MULTI").into();
         };
-        let mut watches = std::mem::take(&mut self.watched);
+        let watches = std::mem::take(&mut self.watched);
         if transaction.is_aborted {
             return Value::error("EXECABORT Transaction discarded because of previous errors.").into();
         }
         if let Err(denial) = self.caller.check(|user| transaction.check(user, self.namespace)) {
             return Value::error(format!("NOPERM the ACL rules have changed since MULTI: {denial}")).into();
         }
-        if let Some(reply) = watches.failure.take() {
-            return reply.into();
+        if watches.has_failed {
+            return Value::error(WATCH_FAILED).into();
         }
         let watched = watches.into_list();
         if let Err(why) = self.make_atomic(&mut transaction, !watched.is_empty()) {

@@ -29,8 +29,7 @@ pub(super) struct Watches {
     /// By namespace and key.
     versions: BTreeMap<(u8, Bytes), u64>,
     key_bytes: usize,
-    /// The reply of `EXEC`, once a `WATCH` has failed.
-    pub failure: Option<Value>,
+    pub has_failed: bool,
 }
 
 impl Watches {
@@ -38,11 +37,6 @@ impl Watches {
     pub fn add(&mut self, namespace: u8, key: Bytes, version: u64) {
         self.key_bytes += key.len();
         self.versions.insert((namespace, key), version);
-    }
-
-    /// Notes a failed `WATCH`. It counts as a conflict, after which clients repeat their transaction.
-    pub fn fail(&mut self) {
-        self.failure.get_or_insert(Value::NullArray);
     }
 
     pub fn memory_bytes(&self) -> usize {
@@ -56,7 +50,7 @@ impl Watches {
 }
 
 impl Session {
-    /// Returns the action for `WATCH`. The caller notes an error with [`Watches::fail`].
+    /// Returns the action for `WATCH`. The caller notes an error in [`Watches::has_failed`].
     pub(super) fn watch(&mut self, args: &[Bytes], node: &dyn Node) -> Action {
         if self.transaction.is_some() {
             return Value::error("ERR WATCH inside MULTI is not allowed").into();
@@ -80,14 +74,10 @@ impl Session {
             (known.versions.len() + new.len(), node.value_bytes_max() + node.key_bytes_max());
         let bytes = known.key_bytes + new.iter().map(|key| key.len()).sum::<usize>() + count * LOGGED_BYTES;
         if count > ARGS_MAX || bytes > bytes_max {
-            let why = format!(
-                "a command or transaction may watch at most {ARGS_MAX} keys with {bytes_max} bytes in total \
+            return Action::Reply(Value::Error(format!(
+                "ERR a command or transaction may watch at most {ARGS_MAX} keys with {bytes_max} bytes in total \
                  (limits.value_bytes_max and key_bytes_max); watch fewer keys"
-            );
-            // A client would repeat the transaction after a conflict, and meet the limit again.
-            self.watched.failure =
-                Some(Value::Error(format!("EXECABORT Transaction discarded because of: {why}")));
-            return Value::Error(format!("ERR {why}")).into();
+            )));
         }
         if new.is_empty() {
             return Value::OK.into();

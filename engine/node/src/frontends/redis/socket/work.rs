@@ -78,7 +78,7 @@ fn watched(mut values: impl Iterator<Item = Value>, keys: Vec<(u8, Bytes)>, sess
                 session.watched.add(namespace, key, u64::try_from(version).unwrap_or_default());
             }
             other => {
-                session.watched.fail();
+                session.watched.has_failed = true;
                 return other.filter(|it| matches!(it, Value::Error(_))).unwrap_or_else(unexpected);
             }
         }

@@ -9,9 +9,10 @@ use super::Queued;
 use crate::machine::redis::table;
 
 /// `FLUSHDB` for a one-shard database. No program may have that command, but no write comes between a script and its entry.
+/// A page of a crowded slot may have more keys than `unpack` takes.
 const FLUSH: &str = "local cursor = '0' repeat \
     local page = redis.call('SCAN', cursor, 'COUNT', 1000) \
-    if #page[2] > 0 then redis.call('DEL', unpack(page[2])) end \
+    for i = 1, #page[2], 1000 do redis.call('DEL', unpack(page[2], i, math.min(i + 999, #page[2]))) end \
     cursor = page[1] until cursor == '0' return redis.status_reply('OK')";
 
 /// Returns the script that replaces a valid `FLUSHDB`.

@@ -13,6 +13,10 @@ fn exec(client: &mut Client, lines: &[&str]) -> Action {
     client.say("EXEC")
 }
 
+fn is_aborted(action: &Action) -> bool {
+    matches!(action, Action::Reply(Value::Error(error)) if error.starts_with("EXECABORT "))
+}
+
 fn program_of(action: Action) -> Program {
     let Action::Execute(Some(Call { op: Op::Execute { program, .. }, .. }), ..) = action else {
         panic!("{action:?}")
@@ -27,10 +31,7 @@ fn exec_executes_nothing_after_a_failed_watch() {
         client.error(watch);
         assert!(matches!(client.say("WATCH bar"), Action::Watch(..)));
         let action = exec(&mut client, &["CLIENT SETNAME me", "SET bar 1"]);
-        assert!(
-            matches!(action, Action::Reply(Value::NullArray)) && client.session.name.is_empty(),
-            "{watch}"
-        );
+        assert!(is_aborted(&action) && client.session.name.is_empty(), "{watch}");
         program_of(exec(&mut client, &["SET bar 1"]));
         client.error(watch);
         client.reply("UNWATCH");
@@ -39,7 +40,7 @@ fn exec_executes_nothing_after_a_failed_watch() {
     let mut client = Client::plain();
     client.reply("MULTI");
     assert_eq!(client.error("WATCH a"), "ERR WATCH inside MULTI is not allowed");
-    assert_eq!(client.reply("EXEC"), Value::NullArray);
+    assert!(is_aborted(&client.say("EXEC")));
 }
 
 #[test]
@@ -50,8 +51,7 @@ fn watched_keys_are_bounded_and_share_calls() {
     assert!(calls.len() < 400 && keys.len() == 100_000);
     for too_many in [watch(140_000, 8), watch(200, 60_000)] {
         assert!(client.error(&format!("WATCH{too_many}")).contains("watch fewer keys"));
-        let Action::Reply(Value::Error(error)) = exec(&mut client, &["SET bar 1"]) else { panic!() };
-        assert!(error.starts_with("EXECABORT "), "{error}");
+        assert!(is_aborted(&exec(&mut client, &["SET bar 1"])));
     }
 }
 
