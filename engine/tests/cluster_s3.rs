@@ -27,6 +27,8 @@ struct State {
     /// The method whose next transfer of a base stops halfway.
     stalls: Option<&'static str>,
     has_object_lock: bool,
+    /// The status with which `DeleteObjects` is refused. Without one, the server has only that kind of deletion.
+    refuses_bulk: Option<u16>,
     /// A text that each request must have.
     demands: &'static str,
 }
@@ -125,6 +127,16 @@ impl State {
             let items: String =
                 self.objects.iter().filter(|(name, _)| name.starts_with(prefix)).map(item).collect();
             (200, format!("<ListBucketResult>{items}</ListBucketResult>").into())
+        } else if head.starts_with("POST") {
+            if let Some(status) = self.refuses_bulk {
+                return error(status, "POST ?delete is not implemented");
+            }
+            let text = String::from_utf8_lossy(&body);
+            self.objects.retain(|name, _| !text.contains(&format!("<Key>{name}</Key>")));
+            (200, "<DeleteResult><Deleted><Key>some</Key></Deleted></DeleteResult>".into())
+        } else if head.starts_with("DELETE") && self.refuses_bulk.is_some() {
+            self.objects.remove(&target[1..]);
+            (204, Vec::new())
         } else if !head.starts_with("PUT") {
             self.objects
                 .get(target.trim_start_matches('/'))
@@ -177,6 +189,36 @@ fn uploads_get_a_checksum_when_object_lock_asks_for_one() {
         heads.iter().filter(is_plain).all(|head| head.contains("ringkv-backup.json")),
         "each is tried twice"
     );
+}
+
+#[test]
+fn objects_are_deleted_one_by_one_if_the_server_refuses_many() {
+    let (_cluster, operator, server) = start(0, State::default(), None);
+    operator.run(0, "backup create URL --key key");
+    operator.run(0, "backup prune URL --keep 30d");
+    let count = server.with(|it| it.objects.len());
+    // Each new retention deletes the object of the former one.
+    for (days, status) in (60..).zip([None, Some(400), Some(404), Some(501)]) {
+        server.with(|it| (it.refuses_bulk, it.heads) = (status, Vec::new()));
+        operator.run(0, &format!("backup prune URL --keep {days}d"));
+        let posts = server.with(|it| it.heads.iter().filter(|head| head.starts_with("POST")).count());
+        assert_eq!((server.with(|it| it.objects.len()), posts), (count, 1), "{status:?}");
+    }
+}
+
+#[test]
+fn profile_sends_the_backup_to_its_endpoint_for_s3() {
+    let (_cluster, operator, general) = start(0, State::default(), None);
+    let service = Server::start(State::default(), None);
+    let config = format!(
+        "[profile shop]\nendpoint_url = http://{}\nservices = x\n[services x]\ns3 =\n  endpoint_url = http://{}\n",
+        general.address, service.address
+    );
+    fs::write(operator.path("config"), config).expect("written");
+    let mut command = operator.command("backup create URL --key key");
+    command.env_remove("AWS_ENDPOINT_URL").env("AWS_CONFIG_FILE", "config").env("AWS_PROFILE", "shop");
+    Said::of(command, 0);
+    assert!(general.with(|it| it.heads.is_empty()) && !service.with(|it| it.objects.is_empty()));
 }
 
 #[test]

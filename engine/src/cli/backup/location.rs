@@ -294,7 +294,14 @@ impl Location {
     }
 
     pub async fn delete(&self, names: Vec<String>) -> Result<()> {
-        let mut deleted = self.store.delete_stream(stream::iter(names).map(|name| Ok(name.into())).boxed());
+        let all = || stream::iter(names.clone()).map(|name| Ok(name.into())).boxed();
+        // Here, `NotFound` may mean that the server does not know the request.
+        if let Some(bulk) = self.bucket.as_ref().and_then(|it| it.bulk())
+            && bulk.delete_stream(all()).all(async |result| result.is_ok()).await
+        {
+            return Ok(());
+        }
+        let mut deleted = self.store.delete_stream(all());
         while let Some(result) = deleted.next().await {
             match result {
                 // Another process may prune too.

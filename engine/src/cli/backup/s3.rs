@@ -19,7 +19,7 @@ use object_store::{
 };
 
 use crate::cli::Usage;
-use profile::Profile;
+use profile::{ENDPOINTS, IGNORES_ENDPOINTS, Profile};
 use uploads::Connector;
 pub(super) use uploads::moved_bytes;
 
@@ -39,6 +39,8 @@ pub(super) struct Bucket {
     /// The same place for uploads with a checksum, once the server has asked for one. Others refuse that header, and SHA-256
     /// costs more than all other work.
     checked: OnceLock<Arc<dyn ObjectStore>>,
+    /// The same place for deletions of many objects in one request, which not every server has.
+    bulk: OnceLock<Option<Arc<dyn ObjectStore>>>,
     builder: AmazonS3Builder,
     prefix: Name,
 }
@@ -57,6 +59,9 @@ impl Bucket {
         if needs_keys || variables.contains_key("AWS_PROFILE") {
             profile.add_settings(&mut variables)?;
         }
+        if variables.get(IGNORES_ENDPOINTS).is_some_and(|it| it.eq_ignore_ascii_case("true")) {
+            variables.retain(|name, _| !ENDPOINTS.contains(&&name[..]));
+        }
         // Without keys, the library would ask the cloud's metadata address.
         let keys = needs_keys.then(|| profile.into_keys()).transpose()?;
         let mut builder = builder_of(&variables)?;
@@ -65,8 +70,9 @@ impl Bucket {
         }
         ensure!(is_name(bucket), Usage(format!("`{bucket}` is not the name of a bucket")));
         let (builder, prefix) = (builder.with_bucket_name(bucket), Name::parse(prefix)?);
-        let store = build(builder.clone(), &prefix).map_err(|error| without_secrets(&error))?;
-        Ok(Bucket { store, checked: OnceLock::new(), builder, prefix })
+        let store = build(builder.clone().with_disable_bulk_delete(true), &prefix)
+            .map_err(|error| without_secrets(&error))?;
+        Ok(Bucket { store, checked: OnceLock::new(), bulk: OnceLock::new(), builder, prefix })
     }
 
     /// Stores an object, with a checksum if the bucket needs one, as it does with Object Lock.
@@ -84,6 +90,13 @@ impl Bucket {
             }
             stored => stored,
         }
+    }
+
+    /// Returns a store that deletes many objects at once. It repeats no request: servers refuse that one in different ways, also
+    /// with errors that look passing, and [`Bucket::store`] can delete the objects one by one.
+    pub fn bulk(&self) -> Option<&Arc<dyn ObjectStore>> {
+        let once = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+        self.bulk.get_or_init(|| build(self.builder.clone().with_retry(once), &self.prefix).ok()).as_ref()
     }
 }
 

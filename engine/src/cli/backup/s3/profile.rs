@@ -15,10 +15,16 @@ use object_store::aws::AwsCredential;
 use super::Variables;
 use crate::cli::Usage;
 
-/// The settings of a profile, each with the variables that override it.
-const SETTINGS: [(&str, &[&str]); 3] = [
+pub(super) const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3"];
+pub(super) const IGNORES_ENDPOINTS: &str = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS";
+/// The settings of a profile, each with the variables that override it. Of several for one variable, the first counts, in the
+/// order of AWS. `s3.endpoint_url` is the form of a plugin for its command line, which some providers of S3 describe.
+const SETTINGS: [(&str, &[&str]); 6] = [
     ("region", &["AWS_REGION", "AWS_DEFAULT_REGION"]),
-    ("endpoint_url", &["AWS_ENDPOINT_URL", "AWS_ENDPOINT"]),
+    ("services.s3.endpoint_url", &ENDPOINTS),
+    ("endpoint_url", &ENDPOINTS),
+    ("s3.endpoint_url", &ENDPOINTS),
+    ("ignore_configured_endpoint_urls", &[IGNORES_ENDPOINTS]),
     ("ca_bundle", &["AWS_CA_BUNDLE"]),
 ];
 
@@ -52,7 +58,16 @@ impl Profile {
 
     /// Sets the variables that the profile has and the environment lacks.
     pub fn add_settings(&self, variables: &mut Variables) -> Result<()> {
-        let mut settings = self.read()?;
+        let mut settings = self.read("profile", &self.name)?;
+        if let Some(name) = settings.remove("services") {
+            let services = self.read("services", &name)?;
+            let missing = format!(
+                "the profile `{}` names the section [services {name}], which is missing or empty",
+                self.name
+            );
+            ensure!(!services.is_empty(), Usage(missing));
+            settings.extend(services.into_iter().map(|(key, value)| (format!("services.{key}"), value)));
+        }
         for (setting, names) in SETTINGS {
             if !names.iter().any(|name| variables.contains_key(*name)) {
                 variables.extend(settings.remove(setting).map(|value| (names[0].to_owned(), value)));
@@ -68,7 +83,7 @@ impl Profile {
 
     /// Makes the profile's keys the last [`KNOWN`] ones.
     fn read_keys(&self) -> Result<()> {
-        let (mut settings, name) = (self.read()?, &self.name);
+        let (mut settings, name) = (self.read("profile", &self.name)?, &self.name);
         // The keys beside a role only serve to assume it.
         let key_id = settings.remove("aws_access_key_id").filter(|_| !settings.contains_key("role_arn"));
         let (Some(key_id), Some(secret_key)) = (key_id, settings.remove("aws_secret_access_key")) else {
@@ -90,14 +105,14 @@ impl Profile {
         Ok(())
     }
 
-    fn read(&self) -> Result<BTreeMap<String, String>> {
+    fn read(&self, kind: &str, name: &str) -> Result<BTreeMap<String, String>> {
         let mut settings = BTreeMap::new();
         for path in self.files.iter().flatten() {
             match read_text(path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 text => {
                     let text = text.with_context(|| format!("cannot read {}", path.display()))?;
-                    settings.extend(section(&text, &self.name));
+                    settings.extend(section(&text, kind, name));
                 }
             }
         }
@@ -129,21 +144,29 @@ pub(super) fn secrets() -> Vec<String> {
         .collect()
 }
 
-/// Returns the settings under `[NAME]` or `[profile NAME]`, without nested ones.
-fn section(text: &str, name: &str) -> BTreeMap<String, String> {
-    let (mut settings, mut is_inside, mut outer_indent) = (BTreeMap::new(), false, None);
+/// Returns the settings under `[KIND NAME]`, where the kind `profile` may be left out. A nested one is named `OUTER.INNER`.
+fn section(text: &str, kind: &str, name: &str) -> BTreeMap<String, String> {
+    let (mut settings, mut is_inside, mut outer) = (BTreeMap::new(), false, None::<(usize, String)>);
     for line in text.lines() {
         let (indent, line) = (line.len() - line.trim_start().len(), line.trim());
-        if line.starts_with(['#', ';']) || outer_indent.is_some_and(|outer| indent > outer) {
+        if line.starts_with(['#', ';']) {
             continue;
         }
         if let Some((title, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            let title = title.trim().strip_prefix("profile ").unwrap_or(title);
-            (is_inside, outer_indent) = (title.trim().trim_matches('"') == name, None);
+            let title = title.trim();
+            let named = title.strip_prefix(kind).and_then(|it| it.strip_prefix(' '));
+            let named = named.or((kind == "profile").then_some(title));
+            (is_inside, outer) = (named.is_some_and(|it| it.trim().trim_matches('"') == name), None);
         } else if let Some((key, value)) = line.split_once('=') {
-            outer_indent = value.is_empty().then_some(indent);
+            let mut key = key.trim().to_ascii_lowercase();
+            match &outer {
+                Some((outer_indent, outer_key)) if indent > *outer_indent => {
+                    key = format!("{outer_key}.{key}")
+                }
+                _ => outer = value.is_empty().then(|| (indent, key.clone())),
+            }
             if is_inside && !value.is_empty() {
-                settings.insert(key.trim().to_ascii_lowercase(), value.trim().to_owned());
+                settings.insert(key, value.trim().to_owned());
             }
         }
     }
@@ -160,19 +183,45 @@ mod tests {
         for bytes in [text.into(), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
             std::fs::write(&file, bytes).unwrap();
             let profile = Profile { name: "default".to_owned(), files: [Some(file.path().to_owned()), None] };
-            assert_eq!(profile.read().unwrap()["region"], "a");
+            assert_eq!(profile.read("profile", "default").unwrap()["region"], "a");
         }
+    }
+
+    #[test]
+    fn endpoint_is_chosen_in_the_order_of_aws() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let endpoints = |own: &str, variable: Option<&str>| {
+            let services = "[services x]\nsqs =\n  endpoint_url = queue\ns3 =\n  endpoint_url = service\n\
+                            [services y]\nsqs =\n  endpoint_url = queue\n[profile z]\nregion = a\n";
+            std::fs::write(&file, format!("{services}[profile x]\n{own}\n")).unwrap();
+            let profile = Profile { name: "x".to_owned(), files: [Some(file.path().to_owned()), None] };
+            let mut variables =
+                Variables::from_iter(variable.map(|name| (name.to_owned(), "variable".to_owned())));
+            profile.add_settings(&mut variables).map(|()| Vec::from_iter(variables.into_values()))
+        };
+        for (own, variable, expected) in [
+            ("endpoint_url = general\nservices = x", None, "service"),
+            ("endpoint_url = general\nservices = y", None, "general"),
+            ("endpoint_url = general", None, "general"),
+            ("s3 =\n  endpoint_url = plugin", None, "plugin"),
+            ("services = x", Some("AWS_ENDPOINT_URL"), "variable"),
+            ("services = x", Some("AWS_ENDPOINT_URL_S3"), "variable"),
+        ] {
+            assert_eq!(endpoints(own, variable).unwrap(), [expected], "{own}");
+        }
+        assert!(endpoints("services = z", None).unwrap_err().to_string().contains("[services z]"));
     }
 
     #[test]
     fn section_has_only_the_settings_of_its_profile() {
         let text = "[default]\r\nregion=a\r\n[ profile shop ] # the shop\n  Region = b\n  # token = old\n  s3 =\n\n    \
                     region = nested\n  token = x==\n[sso-session shop]\nregion = c\n";
-        let shown =
-            |name| Vec::from_iter(section(text, name).iter().map(|(key, value)| format!("{key}:{value}")));
+        let shown = |name| {
+            Vec::from_iter(section(text, "profile", name).iter().map(|(key, value)| format!("{key}:{value}")))
+        };
         assert_eq!(
             [shown("default"), shown("shop"), shown("sho")],
-            [&["region:a"][..], &["region:b", "token:x=="], &[]]
+            [&["region:a"][..], &["region:b", "s3.region:nested", "token:x=="], &[]]
         );
     }
 }
