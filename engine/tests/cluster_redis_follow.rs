@@ -2,6 +2,8 @@
 
 #[path = "redis_follow/safety.rs"]
 mod safety;
+#[path = "redis_follow/sources.rs"]
+mod sources;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,7 +12,8 @@ use std::{fs, thread};
 use net::resp::Value;
 
 use crate::harness::{
-    Cluster, Process, RandomWriter, Redis, SOON, Settings, Source, load_command, scratch, until,
+    Cluster, Process, RandomWriter, Redis, SOON, Said, Settings, Source, load_command, scratch, text_of,
+    until,
 };
 
 fn start(nodes: u64) -> Cluster {
@@ -29,6 +32,14 @@ fn load(cluster: &Cluster, code: i32, arguments: &str) -> String {
     let mut process = Process::start(load_command(&cluster.endpoints(), arguments));
     assert_eq!(process.wait_exit(), Some(code), "{arguments}: {}", process.log());
     process.log()
+}
+
+/// Runs `--check`, which needs no cluster, and returns its report.
+#[track_caller]
+fn check(arguments: &str, code: i32) -> String {
+    let mut command = load_command(&[], &format!("{arguments} --check"));
+    command.env_remove("RINGKV_ENDPOINTS");
+    Said::of(command, code).out
 }
 
 fn follow(cluster: &Cluster, arguments: &str) -> Process {
@@ -212,6 +223,7 @@ fn follower_continues_after_a_failover_or_says_why_it_copies_again() {
     ]);
     arrives(&cluster, &follower, "n", "3");
     has(&follower.log(), &["copying all keys again", "repl-backlog-size"]);
+    has(&text_of(new.client().ask("INFO stats")), &["sync_full:1\r"]);
     new.client().ask("SWAPDB 0 1");
     let mut follower = follower;
     assert_eq!(follower.wait_exit(), Some(3));
@@ -290,34 +302,21 @@ fn user_with_a_password_copies_over_tls() {
 }
 
 #[test]
-fn check_names_obstacles_and_a_port() {
+fn check_names_obstacles_and_leads_to_the_redis_port() {
     let source = Source::start(Source::SYSTEM, "--databases 20");
-    let check = |code| {
-        let output = load_command(&[], &format!("{} --check", source.url()))
-            .env_remove("RINGKV_ENDPOINTS")
-            .output()
-            .expect("it runs");
-        assert_eq!(output.status.code(), Some(code), "{output:?}");
-        String::from_utf8(output.stdout).expect("text")
-    };
+    let url = source.url();
     source.client().ask("MSET a 1 b 2");
-    has(&check(0), &["with 2 keys", "found nothing", "use the plain port", "client-output-buffer-limit"]);
-    let commands = [
-        "SWAPDB 1 2",
-        "RENAME a c",
-        "SETRANGE big 9000000 x",
-        "CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru",
-        "MOVE b 17",
-    ];
-    source.client().ask_all(&commands);
+    let said = check(&url, 0);
+    has(&said, &["with 2 keys", "found nothing", "connect to the Redis port", "client-output-buffer-limit"]);
+    assert!(!said.contains("shard") && !said.contains("plain"), "{said}");
+    source.client().ask_all(&["RENAME a c", "MOVE b 17"]);
+    has(&check(&format!("{url}/0"), 0), &["with 1 keys", "connect to the Redis port"]);
     has(
-        &check(1),
-        &[
-            "SWAPDB",
-            "\"big\"; raise limits.value_bytes_max",
-            "allkeys-lru",
-            "database 17",
-            "one-shard port, because RENAME",
-        ],
+        &check(&format!("{url}/17 --namespace 5 --sharded"), 0),
+        &["RENAME need a common hash tag", "plain port"],
     );
+    let commands =
+        ["SWAPDB 1 2", "SETRANGE big 9000000 x", "CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru"];
+    source.client().ask_all(&commands);
+    has(&check(&url, 1), &["SWAPDB", "\"big\"; raise limits.value_bytes_max", "allkeys-lru", "database 17"]);
 }

@@ -53,17 +53,18 @@ pub struct Load {
     /// cluster; a snapshot is checked against the default limits.
     #[arg(long, conflicts_with = "resume")]
     dry_run: bool,
-    /// The file is a snapshot of Redis or Valkey (dump.rdb). Its keys go into the one-shard databases, unless --sharded
-    /// is given. Nothing is written if the file is damaged, or if a part of it cannot be imported (exit code 1).
+    /// The file is a snapshot of Redis or Valkey (dump.rdb). Its keys go into the databases of the Redis port, unless
+    /// --sharded is given. Nothing is written if the file is damaged, or if a part of it cannot be imported (exit code 1).
     #[arg(long)]
     rdb: bool,
-    /// Import the rest of a snapshot, although parts of it cannot be imported.
-    #[arg(long, requires = "rdb")]
+    /// Import the rest of a snapshot, although parts of it cannot be imported. Of a running server, leave out only the
+    /// data of modules that belong to no key.
+    #[arg(long)]
     skip_unsupported: bool,
-    /// Load all keys into the sharded databases.
+    /// Load all keys into the namespaces, which are sharded.
     #[arg(long, conflicts_with = "one_shard")]
     sharded: bool,
-    /// Load all keys into the one-shard databases.
+    /// Load all keys into the databases of the Redis port.
     #[arg(long)]
     one_shard: bool,
     /// Resume an interrupted load of this file.
@@ -123,6 +124,9 @@ impl Load {
         let is_regular = path.as_ref().is_some_and(|path| matches!(Place::of_input(path), Place::File(_)));
         if self.resume && !is_regular {
             bail!("a load from standard input or a pipe cannot be resumed; give the name of the file");
+        }
+        if self.skip_unsupported && !self.rdb {
+            bail!(Usage("--skip-unsupported needs --rdb, or the URL of a server".to_owned()));
         }
         if self.rdb && !is_regular && !self.dry_run {
             let why = "a snapshot is read twice, so it cannot come from standard input or a pipe; save it to a file first";
@@ -214,13 +218,22 @@ impl Load {
         load.load(Input { path: None, ..load.input()? }).await
     }
 
+    /// Connects to the cluster. Also returns the text that leads Redis clients to a database.
+    async fn connect(&self, database: Database) -> Result<(Client, String)> {
+        let config = self.cluster.clone().client_config()?;
+        let has_tls = config.credentials.tls.is_some();
+        let client = Client::connect(config).await.map_err(super::with_port_advice)?;
+        let text = whereabouts(database, client.cluster_map().nodes.first(), has_tls);
+        Ok((client, text))
+    }
+
     async fn load(&self, input: Input) -> Result<ExitCode> {
         let usual = if self.rdb { Space::OneShard } else { Space::Sharded };
-        self.redirection().of(Database { space: usual, namespace: 0 }).checked()?;
+        let first = self.redirection().of(Database { space: usual, namespace: 0 }).checked()?;
         if self.dry_run {
             return self.describe(input);
         }
-        let client = self.cluster.clone().connect().await?;
+        let (client, whereabouts) = self.connect(first).await?;
         super::database::require_level(&client, level::FLOOR, "loads").await?;
         let limits = Limits::of(&client)?;
         let now_ms = versions::checked_time(&client).await?;
@@ -235,8 +248,7 @@ impl Load {
         }
         let modified = input.file.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
         loading.notes = self.notes(&input, modified.as_millis().try_into()?, &client);
-        let node = client.cluster_map().nodes.first().cloned();
-        self.import(loading, self.snapshot(input.file, limits), &input.name, node).await
+        self.import(loading, self.snapshot(input.file, limits), &input.name, &whereabouts).await
     }
 
     /// Checks the input without a cluster, and prints what it has.
@@ -323,13 +335,13 @@ impl Load {
         false
     }
 
-    /// Checks a snapshot, and loads it. `node` is the one whose ports the result names.
+    /// Checks a snapshot, and loads it.
     async fn import(
         &self,
         mut loading: Loading,
         snapshot: Snapshot,
         name: &str,
-        node: Option<NodeInfo>,
+        whereabouts: &str,
     ) -> Result<ExitCode> {
         let skipped = if self.resume { loading.notes.read()?.keys_done(snapshot.rules.limits)? } else { 0 };
         // The client must go on answering its connections meanwhile.
@@ -340,7 +352,6 @@ impl Load {
             return Ok(ExitCode::from(1));
         }
         loading.notes.fresh.left_out_under = (findings.problems > 0).then_some(snapshot.rules.limits);
-        let space = snapshot.rules.redirection.space.unwrap_or(Space::OneShard);
         // The decoder pushes its items, so it needs a thread. It is at most two blocks ahead.
         let (sender, blocks) = flume::bounded(1);
         tokio::task::spawn_blocking(move || {
@@ -351,7 +362,7 @@ impl Load {
         loading.all(async || blocks.recv_async().await?).await?;
         let code = self.report(loading.writer.done, findings.problems);
         if self.output == Output::Text {
-            println!("{}", whereabouts(space, node));
+            println!("{whereabouts}");
         }
         Ok(code)
     }
@@ -412,12 +423,14 @@ fn open_dump<R: Read>(input: R) -> Result<Reader<R>> {
     })
 }
 
-/// Says how to reach the keys of a snapshot through a node.
-fn whereabouts(space: Space, node: Option<NodeInfo>) -> String {
+/// Says how Redis clients reach a database through a node.
+fn whereabouts(Database { space, namespace }: Database, node: Option<&NodeInfo>, has_tls: bool) -> String {
     if space == Space::Sharded {
-        let example = node.and_then(|node| node.resp_addr).map(|address| format!(", such as {address},"));
+        let example =
+            node.and_then(|node| node.resp_addr.as_ref()).map(|address| format!(", such as {address},"));
         return format!(
-            "the keys are in the sharded databases: connect Redis clients to listen.resp{} or to listen.resp_cluster",
+            "the keys are in the namespaces: connect Redis clients to listen.resp{} or, those for Redis Cluster, to \
+             listen.resp_cluster",
             example.unwrap_or_default()
         );
     }
@@ -425,12 +438,13 @@ fn whereabouts(space: Space, node: Option<NodeInfo>) -> String {
     let usual = node.and_then(|node| {
         let (host, port) = node.binary_addr.rsplit_once(':')?;
         let port = port.parse::<u16>().ok()?.checked_add(settings::ONE_SHARD.1)?;
-        Some(format!("{host}:{port} on node {}", node.id))
+        let scheme = if has_tls { "rediss" } else { "redis" };
+        Some(format!(", by default {scheme}://{host}:{port}/{namespace} on node {}", node.id))
     });
     format!(
-        "the keys are in the one-shard databases: connect Redis clients to listen.resp_one_shard, by default {}\n\
-         `ringkv get` and `ringkv scan` need --one-shard for them, and --namespace N for a database other than 0",
-        usual.as_deref().unwrap_or("port 62791")
+        "connect Redis clients to the Redis port (listen.resp_one_shard){}\n\
+         `ringkv get` and `ringkv scan` need --one-shard for these keys, and --namespace N for a database other than 0",
+        usual.unwrap_or_default()
     )
 }
 
@@ -482,6 +496,18 @@ mod tests {
     fn output_of_scan_is_refused_with_the_command_to_use() {
         let Err(error) = open_dump(&br#"{"key":"color","value":"red","version":7}"#[..]) else { panic!() };
         assert!(error.to_string().contains("`ringkv dump FILE`"), "{error}");
+    }
+
+    #[test]
+    fn result_names_the_url_of_the_redis_port() {
+        let node = NodeInfo { id: 1, binary_addr: "kv1:7051".to_owned(), ..NodeInfo::default() };
+        let said = |namespace, has_tls| {
+            whereabouts(Database { space: Space::OneShard, namespace }, Some(&node), has_tls)
+        };
+        assert!(
+            said(0, false).contains(" redis://kv1:62791/0 ")
+                && said(5, true).contains(" rediss://kv1:62791/5 ")
+        );
     }
 
     #[test]

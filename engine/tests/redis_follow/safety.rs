@@ -30,7 +30,7 @@ fn library(name: &str, result: u32) -> String {
     )
 }
 
-fn replica_of(master: &Source) -> Source {
+pub fn replica_of(master: &Source) -> Source {
     let options = format!("--replicaof {} {}", master.address.ip(), master.address.port());
     let replica = Source::start(Source::SYSTEM, &options);
     until("the replica", SOON, || match master.client().ask_all(&["SET first 1", "WAIT 1 1000"]).pop() {
@@ -300,24 +300,6 @@ fn followers_of_two_databases_share_the_libraries() {
     arrives(&cluster, &ahead, "n", "1");
     load(&cluster, 0, &format!("{}/1 --finish", source.url()));
     assert_eq!(one_shard(&cluster).ask("FCALL shop 0"), Value::Integer(3));
-}
-
-#[test]
-fn sentinel_is_refused_with_its_masters() {
-    let dir = scratch();
-    let (master, address) = (Source::start(Source::SYSTEM, ""), crate::harness::free_ports(1)[0]);
-    let (file, watched) = (dir.path().join("sentinel.conf"), master.address);
-    let (own, monitor) = (address.ip(), format!("sentinel monitor m {} {} 1", watched.ip(), watched.port()));
-    let settings = format!("bind {own}\nport {}\nprotected-mode no\n{monitor}\n", address.port());
-    std::fs::write(&file, settings).expect("it is writable");
-    let mut command = std::process::Command::new(Source::SYSTEM);
-    command.arg(file).arg("--sentinel");
-    let sentinel = Process::start(command);
-    until("the Sentinel to listen", SOON, || TcpStream::connect(address).map_err(|_| sentinel.log()));
-    let mut check =
-        Process::start(load_command(&[address.to_string()], &format!("redis://{address} --check")));
-    assert_eq!(check.wait_exit(), Some(1));
-    has(&check.log(), &["is a Sentinel", &watched.to_string()]);
 }
 
 #[test]

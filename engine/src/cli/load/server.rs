@@ -2,11 +2,12 @@
 //! with the cluster.
 //!
 //! ```text
-//!   connection   one connection to a server       steps    what its snapshot and its writes become
-//!   feed         the thread that reads a master    target   the holds and the programs in the cluster
-//!   follow       what is copied, and how far       lag      the report of the progress
-//!   masters      their state and their offsets     note     the record of a move, and its end
-//!   libraries    which functions are copies    late     the writes that forbid the end
+//!   connection   one connection to a server         steps       what its snapshot and its writes become
+//!   receive      the thread that reads a master     spool       what it has read, in memory or in a file
+//!   feed         the thread that decodes that       target      the holds and the programs in the cluster
+//!   follow       what is copied, and how far        lag         the report of the progress
+//!   masters      their state and their offsets      note        the record of a move, and its end
+//!   libraries    which functions are copies         late        the writes that forbid the end
 //! ```
 
 mod check;
@@ -19,6 +20,8 @@ mod late;
 mod libraries;
 mod masters;
 mod note;
+mod receive;
+mod spool;
 mod steps;
 mod target;
 
@@ -37,6 +40,7 @@ use super::selection::Selection;
 use super::snapshot::Rules;
 use crate::cli::database::{Database, Space};
 use crate::cli::{Declined, Usage, executor, path};
+pub(super) use connection::Interrupted;
 use connection::{SILENCE_MAX, Source};
 
 const SCHEMES: [&str; 4] = ["redis", "rediss", "valkey", "valkeys"];
@@ -49,7 +53,7 @@ const SYSTEM_AUTHORITIES: [&str; 3] =
 #[derive(Debug, Default, PartialEq, Args)]
 #[command(next_help_heading = "Moving from a running Redis (docs/move-from-redis.md)")]
 pub(super) struct Options {
-    /// Only report what RingKV lacks of what the server uses, and which port suits. Exit code 1 if something is lacking.
+    /// Only report what would stop the copy, and what RingKV lacks of what the server uses. Exit code 1 if there is such an obstacle.
     #[arg(long, group = "task")]
     check: bool,
     /// After the copy, apply the server's writes until --finish. The same command continues after an interruption.
@@ -84,7 +88,7 @@ pub(super) struct Options {
 }
 
 /// Which databases of the server go where.
-#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Scope {
     is_sharded: bool,
     /// The only database that is copied, and its number in the cluster.
@@ -92,6 +96,9 @@ struct Scope {
     /// True if the user has not chosen that database, so that the keys of another one must not be left out.
     #[serde(skip)]
     refuses_others: bool,
+    /// True if the data of modules that belong to no key are left out.
+    #[serde(skip)]
+    skips_module_data: bool,
 }
 
 fn usage(text: impl Into<String>) -> anyhow::Error {
@@ -174,7 +181,10 @@ impl Scope {
             Some(_) if self.refuses_others && number != 0 => bail!(declined(several_databases(number))),
             Some((from, to)) => (u64::from(from) == number).then_some(to),
             None if number < u64::from(NAMESPACES) => u8::try_from(number).ok(),
-            None => bail!("the server uses database {number}, but RingKV has only the databases 0 to 15"),
+            None => bail!(
+                "the server uses database {number}, but RingKV has only the databases 0 to 15; run one move for each database, and \
+                 give this one a free number, as in redis://HOST/{number} --namespace 5"
+            ),
         };
         Ok(namespace.map(|namespace| Database { space: self.space(), namespace }))
     }
@@ -210,7 +220,7 @@ pub(super) async fn run(load: &Load, url: &Url) -> Result<ExitCode> {
         let namespace = load.namespace.or(from).unwrap_or(0);
         // The move of a Redis Cluster is sharded without that option.
         let spaces = [(false, !load.sharded && namespace < NAMESPACES), (true, !load.one_shard)];
-        let scope = |is_sharded| Scope { is_sharded, only: Some((0, namespace)), refuses_others: false };
+        let scope = |is_sharded| Scope { is_sharded, only: Some((0, namespace)), ..Scope::default() };
         scope(!load.one_shard).databases()[0].checked()?;
         let scopes = Vec::from_iter(spaces.into_iter().filter(|it| it.1).map(|it| scope(it.0)));
         return note::abandon(load.cluster.clone().connect().await?, &scopes, load.output).await;
@@ -222,22 +232,25 @@ pub(super) async fn run(load: &Load, url: &Url) -> Result<ExitCode> {
         connection.refuse_sentinel().and_then(|()| connection.is_cluster())
     })
     .await?;
-    let refuses_others = is_cluster && from.is_none();
-    if load.server.check {
-        let output = load.output;
-        return executor::blocking(move || check::run(&source, is_cluster, refuses_others, output)).await;
-    }
     let only = match (from.or(is_cluster.then_some(0)), load.namespace) {
         (None, Some(_)) => {
             bail!(usage("--namespace takes one database: name it in the URL, as in redis://HOST/0"))
         }
         (from, to) => from.map(|from| (from, to.unwrap_or(from))),
     };
-    let scope = Scope { is_sharded: load.sharded || (is_cluster && !load.one_shard), only, refuses_others };
-    scope.databases()[0].checked()?;
-    let client = load.cluster.clone().connect().await?;
+    let scope = Scope {
+        is_sharded: load.sharded || (is_cluster && !load.one_shard),
+        only,
+        refuses_others: is_cluster && from.is_none(),
+        skips_module_data: load.skip_unsupported,
+    };
+    let (first, output) = (scope.databases()[0].checked()?, load.output);
+    if load.server.check {
+        return executor::blocking(move || check::run(&source, is_cluster, scope, output)).await;
+    }
+    let connected = load.connect(first).await?;
     match load.server.compare {
-        true => compare::run(&source, client, scope, load.output).await,
-        false => follow::run(source, client, scope, &load.server, load.output).await,
+        true => compare::run(&source, connected.0, scope, output).await,
+        false => follow::run(source, connected, scope, &load.server, output).await,
     }
 }

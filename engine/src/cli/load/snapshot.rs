@@ -14,6 +14,7 @@ use net::protocol::NAMESPACES;
 use super::contents::Contents;
 use super::part::{Block, Key, Limits, Part, Redirection, size};
 use super::selection::Selection;
+use super::server::Interrupted;
 use super::shown;
 use crate::cli::backup::time::now_ms;
 use crate::cli::database::{Database, Space};
@@ -57,6 +58,8 @@ pub(super) enum Found {
     Part(Part),
     /// Something that cannot be imported, and the reason.
     Problem(String),
+    /// Data of a module that belong to no key, with the name of their type. Only for a replica; otherwise they are a problem.
+    ModuleData(String),
     /// The number of the database of a key that begins.
     Database(u64),
     /// The end of a key.
@@ -81,11 +84,11 @@ impl Snapshot {
                 Found::Database(number) if findings.databases.len() < NAMED_DATABASES_MAX => {
                     findings.databases.insert(number);
                 }
-                Found::Part(_) | Found::Database(_) | Found::KeyEnd | Found::Selected(_) => {}
                 Found::Problem(problem) => {
                     findings.problems += 1;
                     bar.suspend(|| list(&problem));
                 }
+                _ => {}
             }
             ControlFlow::Continue(())
         })?;
@@ -108,11 +111,7 @@ impl Snapshot {
                     bytes += PART_BYTES + bytes_of(&part);
                     parts.push(part);
                 }
-                Found::Part(_)
-                | Found::Problem(_)
-                | Found::Database(_)
-                | Found::Time(_)
-                | Found::Selected(_) => {}
+                _ => {}
             }
             if bytes < BLOCK_BYTES {
                 return ControlFlow::Continue(());
@@ -161,6 +160,12 @@ impl Rules {
         match read {
             Ok(()) if is_log => Err(FormatError::AppendOnly.into()),
             Ok(()) => Ok(()),
+            // The next snapshot of a running server may be whole.
+            Err(SnapshotError::Invalid { reason, .. })
+                if self.is_replica && reason.contains("importing slots") =>
+            {
+                Err(Interrupted(reason.to_owned()).into())
+            }
             Err(error @ SnapshotError::Invalid { .. }) => {
                 let place =
                     open.map(|(key, number)| format!(", in the key {} of database {number}", shown(&key)));
@@ -253,6 +258,7 @@ impl Converter<'_> {
                 Ok(()) => self.pass(Part::Script(value)),
                 Err(why) => self.list(format!("the script that begins with {}: {why}", first_line(&value))),
             },
+            Item::ModuleData(name) if self.rules.is_replica => (self.visit)(Found::ModuleData(name)),
             Item::ModuleData(name) => {
                 self.list(format!("data of the module type {name}, which belong to no key"))
             }
@@ -415,6 +421,15 @@ mod tests {
         let mut listed = String::new();
         snapshot.check(&mut |problem| listed.push_str(problem)).unwrap();
         assert!(listed.ends_with("the fixed limit of 524,288 fields in an entry of a stream"), "{listed}");
+    }
+
+    #[test]
+    fn snapshot_during_an_import_of_slots_only_interrupts_a_move() {
+        let mut snapshot = file(b"VALKEY080\xf3");
+        assert!(!snapshot.check(&mut |_| {}).unwrap_err().is::<Interrupted>());
+        snapshot.rules.is_replica = true;
+        snapshot.file.rewind().unwrap();
+        assert!(snapshot.check(&mut |_| {}).unwrap_err().is::<Interrupted>());
     }
 
     #[test]

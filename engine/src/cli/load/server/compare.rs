@@ -21,12 +21,12 @@ use net::slot::slot_of;
 use net::transport::keys::Lister;
 use serde_json::json;
 
-use super::Scope;
-use super::connection::{Connection, Master, Source};
+use super::connection::{Connection, Master, Source, bulks};
 use super::libraries::{self, Digests};
 use super::masters::Masters;
 use super::note::Note;
 use super::target::Target;
+use super::{Scope, receive};
 use crate::cli::backup::time::now_ms;
 use crate::cli::database::{Command, Database, command, is_wrong_type, unreadable};
 use crate::cli::load::part::split;
@@ -179,15 +179,6 @@ impl Expected {
     }
 }
 
-/// Returns the strings in an array.
-pub(super) fn bulks(value: &Value) -> Vec<Bytes> {
-    let Value::Array(fields) = value else { return Vec::new() };
-    fields
-        .iter()
-        .filter_map(|field| if let Value::Bulk(bytes) = field { Some(bytes.clone()) } else { None })
-        .collect()
-}
-
 /// Reads a snapshot of a master, and passes its keys on in batches. Returns its libraries.
 fn summarize(
     mut connection: Connection,
@@ -198,7 +189,7 @@ fn summarize(
     connection.synchronize(None)?;
     let (mut batch, mut open, mut failure) = (Vec::new(), None, None);
     let mut digests = Vec::new();
-    rdb::read_snapshot(connection.snapshot()?, (paged::LENGTH_MAX, paged::LENGTH_MAX), |item| {
+    rdb::read_snapshot(receive::snapshot(connection)?, (paged::LENGTH_MAX, paged::LENGTH_MAX), |item| {
         match item {
             Item::Key { database, key, kind, expiry_ms } => {
                 let (kind, horizon_ms) = (kind.map_or("module", Kind::name), now_ms() + SOON_MS);

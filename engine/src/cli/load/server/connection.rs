@@ -14,21 +14,26 @@ use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::{ClientConnection, StreamOwned};
 
 use super::{PASSWORD_VARIABLE, declined};
+use crate::cli::Declined;
 
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 /// Time after which a read returns, so that a replica can acknowledge its writes.
 const READ_MAX: Duration = Duration::from_millis(250);
 /// The default of `repl-timeout`. A master sends something every ten seconds.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
-const READ_BYTES: usize = 256 << 10;
+pub(super) const READ_BYTES: usize = 256 << 10;
 const LINE_BYTES_MAX: usize = 64 << 10;
 /// The errors of a server that is starting, busy, or has lost its own master.
 const PASSING: [&str; 6] = ["LOADING", "BUSY", "NOMASTERLINK", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN"];
+/// `redis-cli --rdb` is no way out, because it also connects as a replica.
+const HOSTED: &str = "if the server is hosted, ask its provider to allow replicas (PSYNC and REPLCONF), or export a snapshot through \
+                      the provider, and import that with `ringkv load --rdb FILE`";
+const CAPABILITIES: [&str; 5] = ["REPLCONF", "capa", "eof", "capa", "psync2"];
 
 /// A failure that a new connection may not have.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Interrupted(pub String);
+pub(in crate::cli::load) struct Interrupted(pub String);
 
 /// The way to a server. It has no `Debug`, because of the password.
 #[derive(Clone)]
@@ -97,24 +102,87 @@ impl Source {
             ("", Some(password)) => vec!["AUTH", password],
             (user, password) => vec!["AUTH", user, password.as_deref().unwrap_or_default()],
         };
-        let hint = |error: anyhow::Error| match error.root_cause().is::<io::Error>() {
-            true => error.context(
+        match connection.ask(&greeting) {
+            Ok(_) => Ok(connection),
+            Err(error) if error.root_cause().is::<io::Error>() => Err(error.context(
                 "the server has not answered; with TLS it needs rediss://, and perhaps --source-cert",
-            ),
-            false => error,
-        };
-        connection.ask(&greeting).map_err(hint)?;
-        Ok(connection)
+            )),
+            // A Sentinel often lacks the password of its masters.
+            Err(error) if greeting[0] == "AUTH" => {
+                Err(connection.refuse_sentinel().err().filter(|it| it.is::<Declined>()).unwrap_or(error))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the masters, as the first of these servers that answers knows them.
     pub fn masters(&self, known: &[String]) -> Result<Vec<Master>> {
-        let ask = |address: &String| self.connect(address)?.masters();
+        let ask = |address: &String| self.masters_of(&mut self.connect(address)?);
         ask(&self.address).or_else(|error| known.iter().find_map(|it| ask(it).ok()).ok_or(error))
+    }
+
+    /// Prefers the addresses that the server gives to its clients, because an announced name may work only within the Redis
+    /// Cluster. The name remains for a user who may not ask for them, and for a certificate that has only the name.
+    fn masters_of(&self, connection: &mut Connection) -> Result<Vec<Master>> {
+        let mut masters = connection.masters()?;
+        if masters[0].slots.is_empty() {
+            return Ok(masters);
+        }
+        let ranges = connection.ask_all(&[["CLUSTER", "SLOTS"]])?.swap_remove(0);
+        for master in &mut masters {
+            if let Some(address) = endpoint_in(&ranges, master.slots[0].0, &connection.address)
+                && address != master.address
+                && (self.connect(&address).is_ok() || self.connect(&master.address).is_err())
+            {
+                master.address = address;
+            }
+        }
+        Ok(masters)
     }
 }
 
+/// Returns the master of a slot in a reply to `CLUSTER SLOTS`. No host means that of the `asked` address, and `?` an unknown one.
+fn endpoint_in(ranges: &Value, slot: u16, asked: &str) -> Option<String> {
+    let master = items(ranges).iter().find_map(|range| match items(range) {
+        [Value::Integer(first), Value::Integer(last), master, ..] => {
+            (*first..=*last).contains(&slot.into()).then_some(master)
+        }
+        _ => None,
+    })?;
+    let [host, Value::Integer(port), ..] = items(master) else { return None };
+    match host {
+        Value::Bulk(host) if host == "?" => None,
+        Value::Bulk(host) if !host.is_empty() => {
+            Some(joined(&String::from_utf8_lossy(host), &port.to_string()))
+        }
+        _ => Some(format!("{}:{port}", asked.rsplit_once(':')?.0)),
+    }
+}
+
+fn joined(host: &str, port: &str) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Returns the elements of an array; none for any other reply.
+pub(super) fn items(value: &Value) -> &[Value] {
+    if let Value::Array(items) = value { items } else { &[] }
+}
+
+/// Returns the strings in an array.
+pub(super) fn bulks(value: &Value) -> Vec<Bytes> {
+    items(value)
+        .iter()
+        .filter_map(|it| if let Value::Bulk(bytes) = it { Some(bytes.clone()) } else { None })
+        .collect()
+}
+
 impl Info {
+    pub fn parse(text: &str) -> Info {
+        Info(
+            text.lines().filter_map(|line| line.split_once(':')).map(|(k, v)| (k.into(), v.into())).collect(),
+        )
+    }
+
     pub fn text(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
     }
@@ -130,8 +198,7 @@ impl Info {
 
     /// Returns the address of the master, if the server is a replica.
     pub fn master(&self) -> Option<String> {
-        let (host, port) = (self.text("master_host"), self.text("master_port"));
-        let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        let address = joined(self.text("master_host"), self.text("master_port"));
         matches!(self.text("role"), "slave" | "replica").then_some(address)
     }
 }
@@ -164,7 +231,9 @@ impl Connection {
             let args = command.as_ref().iter().map(|arg| Value::Bulk(Bytes::copy_from_slice(arg.as_ref())));
             resp::encode(&Value::Array(args.collect()), Version::Resp2, &mut encoded);
         }
-        self.socket.write_all(&encoded).and_then(|()| self.socket.flush())
+        self.socket.write_all(&encoded).and_then(|()| self.socket.flush()).map_err(|error| {
+            io::Error::new(error.kind(), format!("the connection to {} has failed: {error}", self.address))
+        })
     }
 
     /// Sends commands together, and returns their replies, which may be errors.
@@ -196,15 +265,17 @@ impl Connection {
         let text = text.split(", with args").next().unwrap_or_default();
         let (word, said) =
             (text.split(' ').next().unwrap_or_default(), format!("{} refuses {name}: {text}", self.address));
+        let is_of_replicas = name == "PSYNC" || name == "REPLCONF";
         match word {
             _ if PASSING.contains(&word) => anyhow!(Interrupted(said)),
             "NOAUTH" | "WRONGPASS" => {
                 anyhow!("{said} Check the user in the URL, and the password in {PASSWORD_VARIABLE}")
             }
-            "NOPERM" => anyhow!("{said}; docs/move-from-redis.md lists the permissions"),
-            _ if name == "PSYNC" => {
-                anyhow!("{said}; if the server allows no replicas, import a snapshot with --rdb")
+            "NOPERM" if is_of_replicas => {
+                anyhow!("{said}; docs/move-from-redis.md lists the permissions; {HOSTED}")
             }
+            "NOPERM" => anyhow!("{said}; docs/move-from-redis.md lists the permissions"),
+            _ if is_of_replicas => anyhow!("{said}; {HOSTED}"),
             _ => anyhow!(said),
         }
     }
@@ -217,10 +288,7 @@ impl Connection {
     }
 
     pub fn info(&mut self, section: &str) -> Result<Info> {
-        let text = self.text(&["INFO", section])?;
-        Ok(Info(
-            text.lines().filter_map(|line| line.split_once(':')).map(|(k, v)| (k.into(), v.into())).collect(),
-        ))
+        Ok(Info::parse(&self.text(&["INFO", section])?))
     }
 
     /// Fails for a Sentinel, which has no keys, and names its masters.
@@ -251,7 +319,7 @@ impl Connection {
         let mut masters = Vec::new();
         for line in self.text(&["CLUSTER", "NODES"])?.lines() {
             if line.contains("->-") || line.contains("-<-") {
-                bail!(Interrupted(format!("{} is moving slots", self.address)));
+                return Err(self.migration());
             }
             let fields = Vec::from_iter(line.split(' '));
             let range = |text: &&str| {
@@ -270,20 +338,60 @@ impl Connection {
         Ok(masters)
     }
 
+    /// Fails while slots move to or from this server. Only newer servers have the atomic migrations, which `CLUSTER NODES` does
+    /// not show. If the user may not ask for them, the snapshot or the writes show them later.
+    pub fn refuse_migration(&mut self) -> Result<()> {
+        if self.masters()?[0].slots.is_empty() {
+            return Ok(());
+        }
+        let replies = self.ask_all(&[["CLUSTER", "GETSLOTMIGRATIONS"], ["CLUSTER", "INFO"]])?;
+        let is_active = |job: &Value| {
+            let has_ended = |state: &Bytes| ["success", "failed", "cancelled"].iter().any(|it| state == it);
+            bulks(job).windows(2).any(|field| field[0] == "state" && !has_ended(&field[1]))
+        };
+        let of_valkey = items(&replies[0]).iter().any(is_active);
+        let info = Info::parse(&String::from_utf8_lossy(if let Value::Bulk(text) = &replies[1] {
+            text
+        } else {
+            &[]
+        }));
+        let of_redis = ["cluster_slot_migration_active_tasks", "cluster_slot_migration_active_trim_running"];
+        if of_valkey || of_redis.iter().any(|name| info.number(name) > 0) {
+            Err(self.migration())
+        } else {
+            Ok(())
+        }
+    }
+
+    fn migration(&self) -> anyhow::Error {
+        anyhow!(Interrupted(format!("{} is moving slots", self.address)))
+    }
+
     /// Returns the address in `ip:port@bus,name`. A node that has met no other does not know its own.
     fn address_in(&self, field: &str) -> String {
         let (host, port) = field.split('@').next().and_then(|it| it.rsplit_once(':')).unwrap_or_default();
         match field.split(',').nth(1).filter(|name| !name.is_empty()).unwrap_or(host) {
             "" => self.address.clone(),
-            host if host.contains(':') => format!("[{host}]:{port}"),
-            host => format!("{host}:{port}"),
+            host => joined(host, port),
+        }
+    }
+
+    /// Fails if the server would refuse [`Self::synchronize`]. The server neither forks nor gets a replica: after it has found
+    /// the command and the permission, it refuses a `PSYNC` behind an unsent reply. Since Redis 7, it also refuses this offset.
+    pub fn try_handshake(&mut self) -> Result<()> {
+        self.ask(&CAPABILITIES)?;
+        match &self.ask_all(&[&["INFO", "cluster"][..], &["PSYNC", "?", "none"]])?[1] {
+            Value::Error(text) if !text.contains("pending output") && !text.contains("not an integer") => {
+                Err(self.refusal("PSYNC", text))
+            }
+            _ => Ok(()),
         }
     }
 
     /// Asks for the writes after an offset in the history with this id, or else for a snapshot. Returns the id of the server's
     /// history, and the offset of its snapshot if it sends one.
     pub fn synchronize(&mut self, after: Option<(&str, u64)>) -> Result<(String, Option<u64>)> {
-        self.ask(&["REPLCONF", "capa", "eof", "capa", "psync2"])?;
+        self.ask(&CAPABILITIES)?;
         // Otherwise Valkey writes an older snapshot, and fails at a field that expires. Redis refuses this option.
         self.ask_all(&[["REPLCONF", "version", "9.1.0"]])?;
         let (id, next) = after.map_or(("?", "-1".to_owned()), |(id, offset)| (id, (offset + 1).to_string()));
@@ -296,11 +404,10 @@ impl Connection {
         }
     }
 
-    /// Returns the snapshot that [`Self::synchronize`] has announced.
-    pub fn snapshot(&mut self) -> Result<impl Read> {
+    /// Waits for the start of the snapshot that [`Self::synchronize`] has announced.
+    pub fn framing(&mut self) -> Result<Framing> {
         let line = self.line()?;
-        let framing = Framing::of(line.as_bytes()).ok_or_else(|| self.refusal("a snapshot", &line))?;
-        Ok(Snapshot { connection: self, framing, taken: Bytes::new() })
+        Framing::of(line.as_bytes()).ok_or_else(|| self.refusal("a snapshot", &line))
     }
 
     /// Returns the next line. A server sends empty ones while it prepares a snapshot.
@@ -318,21 +425,21 @@ impl Connection {
     }
 }
 
-struct Snapshot<'a> {
-    connection: &'a mut Connection,
-    framing: Framing,
-    taken: Bytes,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl Read for Snapshot<'_> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.taken.is_empty() {
-            match self.framing.take(&mut self.connection.buffer) {
-                Some(bytes) if bytes.is_empty() => self.connection.fill()?,
-                Some(bytes) => self.taken = bytes,
-                None => return Ok(0),
-            }
-        }
-        (&mut self.taken).reader().read(out)
+    #[test]
+    fn endpoint_is_found_for_each_kind_of_host() {
+        let range = |first, host| {
+            let master = Value::Array(vec![host, Value::Integer(7000)]);
+            Value::Array(vec![Value::Integer(first), Value::Integer(first + 9), master])
+        };
+        let hosts = [Value::bulk("::1"), Value::bulk("kv"), Value::Null, Value::bulk(""), Value::bulk("?")];
+        let ranges =
+            Value::Array((0..).step_by(10).zip(hosts).map(|(first, host)| range(first, host)).collect());
+        let found =
+            [0, 19, 20, 30, 40, 50].map(|slot| endpoint_in(&ranges, slot, "[::2]:1").unwrap_or_default());
+        assert_eq!(found, ["[::1]:7000", "kv:7000", "[::2]:7000", "[::2]:7000", "", ""]);
     }
 }

@@ -1,13 +1,15 @@
-//! The thread that reads one master: its snapshot, if it sends one, and then its writes. It reads no further while its blocks wait,
-//! so the server's buffer takes the rest.
+//! The thread that decodes what one master sends: its snapshot, if it sends one, and then its writes. It decodes no further while
+//! its blocks wait, so the [spool](super::spool) takes the rest.
 
-use std::time::{Duration, Instant};
+use std::io::Read;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
+use bytes::BytesMut;
 use engine_node::machine::replay::stream::{Place, Stream, Write};
-use flume::{SendTimeoutError, Sender};
+use flume::Sender;
 
-use super::connection::Connection;
+use super::connection::{Connection, READ_BYTES};
+use super::receive;
 use super::steps::{Converter, Step, proceed, step};
 use crate::cli::load::part::size;
 use crate::cli::load::snapshot::Found;
@@ -15,8 +17,6 @@ use crate::cli::load::snapshot::Found;
 /// Size of a block of a snapshot. Each step counts [`STEP_BYTES`] more.
 const BLOCK_BYTES: usize = 1 << 20;
 const STEP_BYTES: usize = 192;
-/// Time between two acknowledgements, as in Redis.
-const ACKNOWLEDGE: Duration = Duration::from_secs(1);
 
 /// Steps that are in memory together.
 #[derive(Debug, Default)]
@@ -33,31 +33,37 @@ pub(super) struct Block {
 
 pub(super) struct Feed {
     pub source: usize,
-    pub connection: Connection,
+    /// The number of masters.
+    pub sources: usize,
     pub converter: Converter,
     pub blocks: Sender<Result<Block>>,
 }
 
 impl Feed {
     /// Passes blocks until nobody takes them, or an error.
-    pub fn run(mut self, has_snapshot: bool, place: Place) {
-        let copied = if has_snapshot { self.copy(place) } else { Ok(place) };
-        if let Err(error) = copied.and_then(|place| self.follow(place)) {
+    pub fn run(mut self, connection: Connection, has_snapshot: bool, place: Place) {
+        let blocks = self.blocks.clone();
+        let received =
+            receive::all(connection, has_snapshot, self.sources, move || !blocks.is_disconnected());
+        let passed = received.and_then(|(snapshot, writes)| {
+            let place = snapshot.map_or(Ok(place), |it| self.copy(it, place))?;
+            self.follow(writes, place)
+        });
+        if let Err(error) = passed {
             let _ = self.blocks.send(Err(error));
         }
     }
 
     /// Returns the place after the snapshot.
-    fn copy(&mut self, mut end: Place) -> Result<Place> {
-        let Feed { source, connection, converter, blocks, .. } = self;
+    fn copy(&mut self, snapshot: impl Read, mut end: Place) -> Result<Place> {
         let (mut block, mut bytes, mut pieces, mut failure) = (Block::default(), 0, 0, None);
-        let rules = converter.scope.rules(converter.limits);
+        let rules = self.converter.scope.rules(self.converter.limits);
         let mut take = |found: Found| {
             if let Found::Selected(database) = found {
                 end.database = database;
             }
             block.keys += u64::from(matches!(found, Found::Database(_)));
-            let (database, commands) = converter.of_found(found)?;
+            let (database, commands) = self.converter.of_found(found)?;
             for command in commands {
                 (bytes, pieces) = (bytes + STEP_BYTES + size(&command), pieces + 1);
                 block.steps.push(match database {
@@ -67,41 +73,33 @@ impl Feed {
             }
             if bytes >= BLOCK_BYTES {
                 bytes = 0;
-                blocks
-                    .send(Ok(Block { source: *source, ..std::mem::take(&mut block) }))
-                    .ok()
-                    .context("stopped")?;
+                self.pass(std::mem::take(&mut block))?;
             }
             anyhow::Ok(())
         };
         let visit = &mut |found| proceed(take(found), &mut failure);
-        rules.read(connection.snapshot()?, visit)?;
+        rules.read(snapshot, visit)?;
         failure.map_or(Ok(()), Err)?;
         self.pass(Block { end: Some(end), ..block }).map(|()| end)
     }
 
-    fn follow(&mut self, place: Place) -> Result<()> {
-        let (mut stream, mut acknowledged) = (Stream::new(place), None::<Instant>);
-        while !self.blocks.is_disconnected() {
-            // A server that has used no disk sends nothing before the first acknowledgement.
-            if acknowledged.is_none_or(|at| at.elapsed() >= ACKNOWLEDGE) {
-                acknowledged = self.acknowledge().map(|()| Some(Instant::now()))?;
-            }
+    fn follow(&self, mut writes: impl Read, place: Place) -> Result<()> {
+        let (mut stream, mut buffer, mut space) = (Stream::new(place), BytesMut::new(), vec![0; READ_BYTES]);
+        loop {
+            let count = writes.read(&mut space)?;
+            ensure!(count > 0, "stopped");
+            buffer.extend_from_slice(&space[..count]);
             let mut block = Block::default();
-            let taken = self.take_writes(&mut stream, &mut block);
+            let taken = self.take_writes(&mut stream, &mut buffer, &mut block);
             if block.end.is_some() {
                 self.pass(block)?;
             }
             taken?;
-            self.connection.fill()?;
         }
-        Ok(())
     }
 
-    fn take_writes(&mut self, stream: &mut Stream, block: &mut Block) -> Result<()> {
-        while let Some(write) =
-            stream.next(&mut self.connection.buffer).context("the server's writes cannot be read")?
-        {
+    fn take_writes(&self, stream: &mut Stream, buffer: &mut BytesMut, block: &mut Block) -> Result<()> {
+        while let Some(write) = stream.next(buffer).context("the server's writes cannot be read")? {
             block.writes += u64::from(write != Write::None);
             block.steps.extend(self.converter.of_write(write, stream.place)?);
             block.end = Some(stream.place);
@@ -109,22 +107,8 @@ impl Feed {
         Ok(())
     }
 
-    /// Waits for room, while the server learns that its replica lives.
-    fn pass(&mut self, block: Block) -> Result<()> {
-        let mut waiting = Ok(Block { source: self.source, ..block });
-        loop {
-            waiting = match self.blocks.send_timeout(waiting, ACKNOWLEDGE) {
-                Ok(()) => return Ok(()),
-                Err(SendTimeoutError::Timeout(block)) => block,
-                Err(SendTimeoutError::Disconnected(_)) => bail!("stopped"),
-            };
-            self.acknowledge()?;
-        }
-    }
-
-    /// Shows that this replica lives, but confirms no write. Otherwise `WAIT` would count it, and `FAILOVER` could choose it as
-    /// the next master.
-    fn acknowledge(&mut self) -> Result<()> {
-        Ok(self.connection.send(&[["REPLCONF", "ACK", "0"]])?)
+    /// Waits for room.
+    fn pass(&self, block: Block) -> Result<()> {
+        self.blocks.send(Ok(Block { source: self.source, ..block })).ok().context("stopped")
     }
 }

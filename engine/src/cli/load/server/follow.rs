@@ -26,13 +26,12 @@ use super::feed::{Block, Feed};
 use super::lag::{self, Gauge};
 use super::libraries::{self, Change, Libraries};
 use super::masters::{Masters, Opened, synchronize};
-use super::note::{ABANDONED, End, Note, Progress, epoch_after};
+use super::note::{ABANDONED, End, MISSED, Note, Progress, epoch_after};
 use super::steps::{Diverged, Step};
 use super::target::{self, Lanes, Target};
 use super::{Options, Scope, declined, late};
-use crate::cli::database::require_level;
-use crate::cli::database::{Command, Database};
-use crate::cli::load::{shown, whereabouts};
+use crate::cli::database::{Command, Database, require_level};
+use crate::cli::load::shown;
 use crate::cli::{Client, Output, executor};
 
 /// Time for which a move can be continued without a follower and without a new copy. Expired keys keep their space for so long.
@@ -41,13 +40,15 @@ const RENEW: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Number of copies in a row that may end before the cluster has caught up.
 const COPIES_MAX: u32 = 5;
-const BUFFER_ADVICE: &str = "if the server's log says that it has closed a replica for its output buffer, raise that limit, as in \
-                             `CONFIG SET client-output-buffer-limit \"replica 4gb 0 0\"`";
+const BUFFER_ADVICE: &str = "if the server's log says that it has closed a replica for its output buffer, raise its \
+                             `client-output-buffer-limit` for replicas, as far as its memory allows";
 
 struct Follower<'a> {
     source: Source,
     options: &'a Options,
     output: Output,
+    /// Says how Redis clients reach the keys.
+    whereabouts: String,
     target: Target,
     /// `None` unless this process has begun or continued a move, and still has it.
     note: Option<Note>,
@@ -71,7 +72,7 @@ fn is_due(hold: &Hold) -> bool {
 
 pub(super) async fn run(
     source: Source,
-    client: Client,
+    (client, whereabouts): (Client, String),
     scope: Scope,
     options: &Options,
     output: Output,
@@ -79,7 +80,7 @@ pub(super) async fn run(
     require_level(&client, level::FLOOR, "moves from a running server").await?;
     let target = Target::new(client, scope)?;
     let (mut follower, mut said) =
-        (Follower { source, options, output, target, note: None, copies: 0 }, String::new());
+        (Follower { source, options, output, whereabouts, target, note: None, copies: 0 }, String::new());
     loop {
         let begun = Instant::now();
         let error = match follower.session().await {
@@ -179,10 +180,7 @@ impl Follower<'_> {
             Some(note) => {
                 self.note = Some(note);
                 self.target.epoch = hold.epoch;
-                bail!(Diverged(
-                    "the server no longer has the missed writes; to keep more, raise its `repl-backlog-size`"
-                        .into()
-                ));
+                bail!(Diverged(MISSED.into()));
             }
             None => {
                 (self.target.epoch, self.target.copy) = (epoch, epoch);
@@ -292,7 +290,7 @@ impl Follower<'_> {
         let why = note.why_copy(hold, &self.source.address, masters)?;
         if let Some(why) = why.as_ref().filter(|_| self.options.finish) {
             bail!(declined(format!(
-                "the move cannot be finished, because {why}; run it with --follow until it has caught up"
+                "the move cannot be finished, because {why}; repeat --finish when a follower (--follow) has caught up"
             )));
         }
         Ok(why)
@@ -419,8 +417,8 @@ impl Follower<'_> {
         let gauge = Arc::new(Gauge { applied, is_copying: is_copying.into(), ..Gauge::default() });
         for (source, ((connection, ..), place)) in opened.into_iter().zip(places.to_vec()).enumerate() {
             let converter = self.target.converter.clone();
-            let feed = Feed { source, connection, converter, blocks: blocks.clone() };
-            std::thread::spawn(move || feed.run(is_copying, place));
+            let feed = Feed { source, sources: masters.len(), converter, blocks: blocks.clone() };
+            std::thread::spawn(move || feed.run(connection, is_copying, place));
         }
         let (source, shared, output) = (self.source.clone(), gauge.clone(), self.output);
         std::thread::spawn(move || lag::report(&source, &masters, &shared, output, &blocks));
@@ -577,14 +575,9 @@ impl Follower<'_> {
     }
 
     fn report_finish(&self) {
-        let ports =
-            whereabouts(self.scope().space(), self.target.client.cluster_map().nodes.first().cloned());
-        let text = || {
-            format!(
-                "the move is finished: later writes of {} do not reach the cluster\n{ports}",
-                self.source.address
-            )
-        };
+        let (address, ports) = (&self.source.address, &self.whereabouts);
+        let text =
+            || format!("the move is finished: later writes of {address} do not reach the cluster\n{ports}");
         self.output.show(&json!({"state": "finished"}), text);
     }
 }

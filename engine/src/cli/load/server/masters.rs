@@ -30,7 +30,7 @@ impl Masters {
         let all = source.masters(known)?;
         let open = |Master { address, .. }: &Master| {
             let mut connection = source.connect(address)?;
-            connection.masters()?;
+            connection.refuse_migration()?;
             let info = connection.info("default")?;
             // Until then, the server shows neither its history nor its keys.
             if info.number("loading") == 1 {

@@ -19,6 +19,7 @@ use super::connection::{Info, Master};
 use super::follow::HOLD;
 use super::libraries::Libraries;
 use super::masters::Masters;
+use super::steps::MOVED;
 use super::target::{LAPSED, Target};
 use super::{Scope, declined};
 use crate::cli::backup::time::now_ms;
@@ -27,6 +28,8 @@ use crate::cli::{Client, Output};
 
 /// Takes the place of the note of an abandoned move. A finished move leaves nothing.
 pub(super) const ABANDONED: &str = "abandoned";
+pub(super) const MISSED: &str =
+    "the server no longer has the missed writes; to keep more, raise its `repl-backlog-size`";
 
 /// What the cluster has of the server. It is stored in the hold of the move's first database.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -135,11 +138,16 @@ impl Note {
         }
         let has_moved =
             !masters.all.iter().map(|it| &it.slots).eq(self.streams.iter().map(|it| &it.master.slots));
+        // The server would answer a request for these writes with a snapshot, for which it forks.
+        let is_missed = self.streams.iter().zip(&masters.infos).any(|(it, info)| {
+            it.place.is_some_and(|place| place.offset + 1 < info.number("repl_backlog_first_byte_offset"))
+        });
         let why = (self.diverged.as_deref())
-            .or(has_moved.then_some("slots of the Redis Cluster have moved"))
+            .or(has_moved.then_some(MOVED))
             .or((!self.is_complete()).then_some("the last copy has not finished"))
             .or(loss.map(|_| "the server has another history"))
-            .or((hold.left_ms == 0).then_some(LAPSED));
+            .or((hold.left_ms == 0).then_some(LAPSED))
+            .or(is_missed.then_some(MISSED));
         if let Some(why) = why.filter(|_| !self.is_exclusive) {
             bail!(declined(format!(
                 "the move needs a new copy, because {why}. An earlier version has begun it, so its databases may have writes \

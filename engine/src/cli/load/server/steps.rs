@@ -11,7 +11,7 @@ use engine_node::machine::redis::{integer, paged, table};
 use engine_node::machine::replay::Position;
 use engine_node::machine::replay::stream::{Place, Write};
 
-use super::Scope;
+use super::{Scope, declined};
 use crate::cli::backup::time::now_ms;
 use crate::cli::database::{Command, Database, command};
 use crate::cli::load::part::{Key, Limits, Part, size, split};
@@ -21,6 +21,16 @@ use crate::cli::load::writer::expiry;
 
 /// Size of a program. A larger one would delay the other requests of its shard for long.
 const PROGRAM_BYTES: usize = 256 << 10;
+/// The commands with which Valkey 9 and Redis 8.4 tell their replicas of an atomic migration of slots.
+const OF_MIGRATIONS: [&str; 2] = ["CLUSTER", "TRIMSLOTS"];
+pub(super) const MOVED: &str = "slots of the Redis Cluster have moved";
+/// Options of Redis 8 that RingKV lacks: their commands, the first argument that may be one, and their names.
+const LACKING_OPTIONS: [(&str, usize, &str); 4] = [
+    ("SET", 3, "IFNE IFDEQ IFDNE"),
+    ("XADD XTRIM", 2, "KEEPREF DELREF ACKED IDMP IDMPAUTO"),
+    ("BITOP", 1, "DIFF DIFF1 ANDOR ONE"),
+    ("ZUNIONSTORE ZINTERSTORE", 4, "COUNT"),
+];
 
 #[derive(Debug)]
 pub(super) enum Step {
@@ -79,7 +89,17 @@ impl Converter {
         let expire = |key: &Key| expiry(key).map(|at| command("PEXPIREAT", [key.name.clone(), at]));
         let part = match found {
             Found::Part(part) => part,
-            Found::Problem(problem) => bail!("cannot copy {problem}"),
+            Found::Problem(problem) => {
+                bail!("cannot copy {problem}; remove the cause, then copy again with --replace")
+            }
+            Found::ModuleData(name) if self.scope.skips_module_data => {
+                eprintln!("ringkv: leaving out the data of the module type {name}, which belong to no key");
+                return Ok((None, Vec::new()));
+            }
+            Found::ModuleData(name) => bail!(declined(format!(
+                "cannot copy the data of the module type {name}, which belong to no key; if the application does not use that \
+                 module, run the same command with --skip-unsupported"
+            ))),
             Found::Database(number) => return self.scope.database(number).map(|_| (None, Vec::new())),
             _ => return Ok((None, Vec::new())),
         };
@@ -109,7 +129,10 @@ impl Converter {
         let database = match write {
             Write::None => return Ok(Vec::new()),
             Write::Library(command) => return Ok(vec![Step::Library(command)]),
-            Write::Migration => bail!(Diverged("slots of the Redis Cluster have moved".into())),
+            Write::Migration => bail!(Diverged(MOVED.into())),
+            Write::Unknown(args) if OF_MIGRATIONS.iter().any(|name| args[0] == name) => {
+                bail!(Diverged(MOVED.into()))
+            }
             Write::Flush { .. } if self.is_partial => {
                 bail!(Diverged("a master of the Redis Cluster was flushed".into()))
             }
@@ -212,6 +235,14 @@ impl Converter {
     }
 }
 
+/// Returns the option for which the cluster has refused a write, if it is a known one. Other arguments may be secrets.
+pub(super) fn lacking_option(command: &Command) -> Option<&'static str> {
+    let (_, first, options) =
+        LACKING_OPTIONS.iter().find(|it| it.0.split(' ').any(|name| command[0] == name))?;
+    let named = |arg: &Bytes| options.split(' ').find(|option| arg.eq_ignore_ascii_case(option.as_bytes()));
+    command.iter().skip(*first).find_map(named)
+}
+
 /// Stops the reader of a snapshot at an error, and keeps that.
 pub(super) fn proceed(result: Result<()>, failure: &mut Option<anyhow::Error>) -> ControlFlow<()> {
     *failure = result.err();
@@ -237,8 +268,8 @@ pub(super) fn step(database: Database, command: Command, position: Position) -> 
     let slot = keys.first().map_or(slot, |key| database.slot_of(key));
     if let Some(other) = keys.iter().find(|key| database.slot_of(key) != slot) {
         bail!(
-            "the server has executed {} on {} and {}, which have different slots; the application needs the one-shard port, so \
-             copy again without --sharded",
+            "the server has executed {} on {} and {}, which have different slots; the application needs the Redis port, so \
+             give this move up, and copy again without --sharded",
             shown(&command[0]),
             shown(keys[0]),
             shown(other)

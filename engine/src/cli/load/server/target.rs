@@ -17,7 +17,7 @@ use net::transport::keys::Lister;
 
 use super::Scope;
 use super::connection::Interrupted;
-use super::steps::{Converter, Diverged, Step, positioned};
+use super::steps::{Converter, Diverged, Step, lacking_option, positioned};
 use crate::cli::database::{self, Command, Database, ErrorReply, WRITE, command};
 use crate::cli::load::part::{Limits, size};
 use crate::cli::load::shown;
@@ -196,15 +196,7 @@ impl Target {
                 true => executor::pause(Duration::from_millis(200)).await,
                 // The commands may have met a limit together. Otherwise this finds the one that fails.
                 false if is_of_one && batch.len() > 1 => count_max = batch.len() / 2,
-                false => {
-                    let key = if first[0] == "XGROUP" || first[0] == "BITOP" { &first[2] } else { &first[1] };
-                    let unwritten = Unwritten::key(
-                        database,
-                        key,
-                        error.context(format!("{} has failed", shown(&first[0]))),
-                    );
-                    return Err(unwritten.explain("run the same command again"));
-                }
+                false => return Err(unwritten(database, first, error)),
             }
         }
         Ok(replies)
@@ -241,6 +233,23 @@ impl Target {
         }
         Ok(())
     }
+}
+
+/// Says what to do about a write that the cluster has refused. A move that continues meets the same write again.
+fn unwritten(database: Database, write: &Command, error: anyhow::Error) -> anyhow::Error {
+    let key = if write[0] == "XGROUP" || write[0] == "BITOP" { &write[2] } else { &write[1] };
+    let (name, cure) = (shown(&write[0]), "change the application, then copy again with --replace");
+    let then = match (error.is::<ErrorReply>(), lacking_option(write)) {
+        (true, Some(option)) => {
+            return error.context(format!(
+                "the server has executed {name} on {} with the option {option}, which RingKV lacks; {cure}",
+                shown(key)
+            ));
+        }
+        (true, None) => format!("run the same command again; if RingKV lacks what this write needs, {cure}"),
+        (false, _) => "run the same command again".to_owned(),
+    };
+    Unwritten::key(database, key, error.context(format!("{name} has failed"))).explain(&then)
 }
 
 /// Adds a step to its lane. Returns it if it must wait for all lanes instead.
