@@ -16,7 +16,7 @@ pub(super) struct Selection {
     /// scripts and functions.
     #[arg(long, value_name = "NAMESPACE")]
     from_namespace: Option<u8>,
-    /// Load only keys of the one-shard database with the number --from-namespace, by default 0.
+    /// Load only keys of the Redis database with the number --from-namespace, by default 0.
     #[arg(long)]
     from_one_shard: bool,
     /// Load only keys with this prefix; repeat this option, or add --key, for more.

@@ -189,7 +189,7 @@ fn summarize(
     connection.synchronize(None)?;
     let (mut batch, mut open, mut failure) = (Vec::new(), None, None);
     let mut digests = Vec::new();
-    rdb::read_snapshot(receive::snapshot(connection)?, (paged::LENGTH_MAX, paged::LENGTH_MAX), |item| {
+    rdb::read_snapshot(receive::snapshot(connection), (paged::LENGTH_MAX, paged::LENGTH_MAX), |item| {
         match item {
             Item::Key { database, key, kind, expiry_ms } => {
                 let (kind, horizon_ms) = (kind.map_or("module", Kind::name), now_ms() + SOON_MS);

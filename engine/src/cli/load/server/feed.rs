@@ -8,8 +8,8 @@ use bytes::BytesMut;
 use engine_node::machine::replay::stream::{Place, Stream, Write};
 use flume::Sender;
 
-use super::connection::{Connection, READ_BYTES};
-use super::receive;
+use super::connection::READ_BYTES;
+use super::receive::Received;
 use super::steps::{Converter, Step, proceed, step};
 use crate::cli::load::part::size;
 use crate::cli::load::snapshot::Found;
@@ -33,23 +33,15 @@ pub(super) struct Block {
 
 pub(super) struct Feed {
     pub source: usize,
-    /// The number of masters.
-    pub sources: usize,
     pub converter: Converter,
     pub blocks: Sender<Result<Block>>,
 }
 
 impl Feed {
     /// Passes blocks until nobody takes them, or an error.
-    pub fn run(mut self, connection: Connection, has_snapshot: bool, place: Place) {
-        let blocks = self.blocks.clone();
-        let received =
-            receive::all(connection, has_snapshot, self.sources, move || !blocks.is_disconnected());
-        let passed = received.and_then(|(snapshot, writes)| {
-            let place = snapshot.map_or(Ok(place), |it| self.copy(it, place))?;
-            self.follow(writes, place)
-        });
-        if let Err(error) = passed {
+    pub fn run(mut self, Received { snapshot, writes }: Received, place: Place) {
+        let copied = snapshot.map_or(Ok(place), |it| self.copy(it, place));
+        if let Err(error) = copied.and_then(|place| self.follow(writes, place)) {
             let _ = self.blocks.send(Err(error));
         }
     }

@@ -18,7 +18,7 @@ use engine_node::cluster::level;
 use engine_node::machine::redis::rdb::SnapshotError;
 use engine_node::machine::replay::Hold;
 use engine_node::machine::replay::stream::Place;
-use flume::Receiver;
+use flume::{Receiver, Sender};
 use serde_json::json;
 
 use super::connection::{Interrupted, Master, Source};
@@ -159,7 +159,9 @@ impl Follower<'_> {
         let after = earlier.filter(|_| why_copy.is_none());
         let streams = after.as_ref().map(|note| note.streams.clone());
         let Masters { all: masters, connections, .. } = masters;
-        let opened = executor::blocking(move || synchronize(connections, streams)).await?;
+        let (sender, blocks) = flume::bounded(masters.len().min(4));
+        let shared = sender.clone();
+        let opened = executor::blocking(move || synchronize(connections, streams, &shared)).await?;
         self.target.converter.is_partial = masters.len() > 1;
         // The server may have taken seconds, in which the move may have ended, even within its epoch, and clients have written.
         if self.target.look(first).await.map(|it| (it.epoch, it.copy))? != (hold.epoch, hold.copy) {
@@ -187,8 +189,7 @@ impl Follower<'_> {
                 self.begin(why_copy.zip(written), libraries, &masters, &opened).await?
             }
         };
-        let (blocks, gauge) = self.start_feeds(masters, opened, &places);
-        self.apply(&blocks, &gauge, ends).await
+        self.apply(&blocks, &self.start_feeds(masters, opened, &places, sender), ends).await
     }
 
     /// Returns the hold with the note. A follower first waits for a `--finish` that has taken over, because that may refuse, or die.
@@ -409,20 +410,20 @@ impl Follower<'_> {
         masters: Vec<Master>,
         opened: Vec<Opened>,
         places: &[Place],
-    ) -> (Receiver<Result<Block>>, Arc<Gauge>) {
-        let (blocks, receiver) = flume::bounded(masters.len().min(4));
+        blocks: Sender<Result<Block>>,
+    ) -> Arc<Gauge> {
         let is_copying = opened.iter().any(|(.., snapshot)| snapshot.is_some());
         let applied =
             places.iter().map(|place| AtomicU64::new(if is_copying { 0 } else { place.offset })).collect();
         let gauge = Arc::new(Gauge { applied, is_copying: is_copying.into(), ..Gauge::default() });
-        for (source, ((connection, ..), place)) in opened.into_iter().zip(places.to_vec()).enumerate() {
+        for (source, ((received, ..), place)) in opened.into_iter().zip(places.to_vec()).enumerate() {
             let converter = self.target.converter.clone();
-            let feed = Feed { source, sources: masters.len(), converter, blocks: blocks.clone() };
-            std::thread::spawn(move || feed.run(connection, is_copying, place));
+            let feed = Feed { source, converter, blocks: blocks.clone() };
+            std::thread::spawn(move || feed.run(received, place));
         }
         let (source, shared, output) = (self.source.clone(), gauge.clone(), self.output);
         std::thread::spawn(move || lag::report(&source, &masters, &shared, output, &blocks));
-        (receiver, gauge)
+        gauge
     }
 
     /// Applies the blocks. Without `--follow`, it ends the move when the cluster has the writes up to these offsets, and

@@ -3,9 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use flume::Sender;
 
 use super::connection::{Connection, Info, Interrupted, Master, Source};
+use super::feed::Block;
 use super::note::Progress;
+use super::receive::{self, Received};
 use super::{Scope, declined};
 
 /// Time for which a replica may make no progress, or its master may be silent.
@@ -15,7 +18,7 @@ const LOOK_PAUSE: Duration = Duration::from_millis(50);
 const CHAIN_MAX: usize = 16;
 
 /// A master that has begun to send, its history, and the offset of its snapshot.
-pub(super) type Opened = (Connection, String, Option<u64>);
+pub(super) type Opened = (Received, String, Option<u64>);
 
 /// The masters, each with a connection and its `INFO`.
 pub(super) struct Masters {
@@ -93,18 +96,23 @@ fn catch_up(source: &Source, connection: &mut Connection, info: &Info) -> Result
     Ok(end)
 }
 
-/// Asks each master for the writes after its stream's place, or for a snapshot.
+/// Asks each master for the writes after its stream's place, or for a snapshot. It receives them at once, because the cluster may
+/// take long to get ready, and goes on while the session takes `blocks`.
 pub(super) fn synchronize(
     connections: Vec<Connection>,
     streams: Option<Vec<Progress>>,
+    blocks: &Sender<Result<Block>>,
 ) -> Result<Vec<Opened>> {
+    let masters = connections.len();
     std::thread::scope(|scope| {
         // A server may wait some seconds for further replicas before it answers.
         let asked = connections.into_iter().enumerate().map(|(number, mut connection)| {
             let after =
                 streams.as_ref().and_then(|all| Some((&all[number].history[..], all[number].place?.offset)));
             scope.spawn(move || {
-                connection.synchronize(after).map(|(history, offset)| (connection, history, offset))
+                let ((history, offset), blocks) = (connection.synchronize(after)?, blocks.clone());
+                let is_wanted = move || !blocks.is_disconnected();
+                Ok((receive::all(connection, offset.is_some(), masters, is_wanted), history, offset))
             })
         });
         Vec::from_iter(asked)

@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
 use bytes::{Buf, Bytes};
 use engine_node::machine::replay::stream::Framing;
 
@@ -14,14 +13,17 @@ use super::spool::{Reader, Ring, Writer, pipe};
 /// Time between two acknowledgements, as in Redis.
 const ACKNOWLEDGE: Duration = Duration::from_secs(1);
 
+/// What a master sends after [`Connection::synchronize`].
+pub(super) struct Received {
+    pub snapshot: Option<Reader>,
+    pub writes: Reader,
+}
+
 /// Receives the snapshot that a master has announced, and disconnects.
-pub(super) fn snapshot(mut connection: Connection) -> Result<Reader> {
-    let (framing, (writer, reader)) = (connection.framing()?, pipe(Ring::create(1)));
-    std::thread::spawn(move || {
-        let end = pass(&mut connection, Some(framing), &writer, || true);
-        writer.close(end);
-    });
-    Ok(reader)
+pub(super) fn snapshot(mut connection: Connection) -> Reader {
+    let (writer, reader) = pipe(Ring::create(1));
+    std::thread::spawn(move || pass_snapshot(&mut connection, writer, || true));
+    reader
 }
 
 /// Receives the snapshot of one of so many masters, if it sends one, and then its writes while they are wanted.
@@ -30,23 +32,24 @@ pub(super) fn all(
     has_snapshot: bool,
     masters: usize,
     is_wanted: impl Fn() -> bool + Send + 'static,
-) -> Result<(Option<Reader>, Reader)> {
-    let framing = has_snapshot.then(|| connection.framing()).transpose()?;
-    let (first, snapshot) = framing.as_ref().map(|_| pipe(Ring::create(masters))).unzip();
+) -> Received {
+    let (first, snapshot) = has_snapshot.then(|| pipe(Ring::create(masters))).unzip();
     let (second, writes) = pipe(Ring::create(masters));
     std::thread::spawn(move || {
-        if let Some(writer) = first {
-            let end = pass(&mut connection, framing, &writer, &is_wanted);
-            let is_whole = end.is_ok();
-            writer.close(end);
-            if !is_whole {
-                return second.close(Ok(()));
-            }
-        }
-        let end = pass(&mut connection, None, &second, &is_wanted);
+        let is_whole = first.is_none_or(|writer| pass_snapshot(&mut connection, writer, &is_wanted));
+        let end = if is_whole { pass(&mut connection, None, &second, &is_wanted) } else { Ok(()) };
         second.close(end);
     });
-    Ok((snapshot, writes))
+    Received { snapshot, writes }
+}
+
+/// Returns true if the snapshot is whole.
+fn pass_snapshot(connection: &mut Connection, writer: Writer, is_wanted: impl Fn() -> bool) -> bool {
+    let framing = connection.framing().map_err(|error| io::Error::other(format!("{error:#}")));
+    let end = framing.and_then(|framing| pass(connection, Some(framing), &writer, is_wanted));
+    let is_whole = end.is_ok();
+    writer.close(end);
+    is_whole
 }
 
 /// Passes a snapshot to its end. Without a framing, it passes the writes, which end only with an error.
