@@ -145,11 +145,22 @@ fn masters_are_reached_where_their_clients_reach_them() {
     // A user may lack the permission for the addresses.
     assert_eq!(first.ask_all(&["SET b 1", "ACL SETUSER default -cluster +cluster|nodes"]), [Value::OK; 2]);
     has(&load(&cluster, 0, &url), &["the copy of 1 keys", "listen.resp_cluster"]);
+    has(&check(&url, 0), &["+cluster|slots"]);
     // The server does not listen at this name.
     let changes = ["ACL SETUSER default +cluster", "CONFIG SET cluster-announce-hostname 127.0.0.254"];
     assert_eq!(first.ask_all(&changes), [Value::OK; 2]);
     has(&check(&url, 0), &["with 1 keys", "the cluster port"]);
     has(&load(&cluster, 0, &format!("{url} --one-shard")), &["the copy of 1 keys", "the Redis port"]);
+
+    // Two masters have one address, as behind a load balancer.
+    let port = sources[0].address.port();
+    assert_eq!(sources[1].client().ask(&format!("CONFIG SET cluster-announce-port {port}")), Value::OK);
+    first.ask_until("CLUSTER NODES", SOON, |it| {
+        text_of(it.clone()).matches(&format!(":{port}@")).count() == 2
+    });
+    for task in ["--check", "--compare", "--namespace 3"] {
+        has(&load(&cluster, 3, &format!("{url} {task}")), &["is not the master of slot 5001"]);
+    }
 }
 
 #[test]

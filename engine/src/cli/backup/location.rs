@@ -31,6 +31,8 @@ use crate::cli::{Usage, executor};
 
 /// Attempts at a read or a listing. The library repeats none that has stalled for longer, or that S3 answers with status 400.
 const ATTEMPTS_MAX: u32 = 3;
+/// Limit of S3 on the objects that one request deletes.
+const DELETIONS_MAX: usize = 1_000;
 /// A folder leaves a tenth of its disk free, but at most this much. The disk may be that of a node.
 const FREE_BYTES_MAX: u64 = 20 << 30;
 
@@ -294,7 +296,14 @@ impl Location {
     }
 
     pub async fn delete(&self, names: Vec<String>) -> Result<()> {
-        let all = || stream::iter(names.clone()).map(|name| Ok(name.into())).boxed();
+        for names in names.chunks(DELETIONS_MAX) {
+            self.delete_some(names).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_some(&self, names: &[String]) -> Result<()> {
+        let all = || stream::iter(Vec::from(names)).map(|name| Ok(name.into())).boxed();
         // Here, `NotFound` may mean that the server does not know the request.
         if let Some(bulk) = self.bucket.as_ref().and_then(|it| it.bulk())
             && bulk.delete_stream(all()).all(async |result| result.is_ok()).await

@@ -19,7 +19,7 @@ use object_store::{
 };
 
 use crate::cli::Usage;
-use profile::{ENDPOINTS, IGNORES_ENDPOINTS, Profile};
+use profile::Profile;
 use uploads::Connector;
 pub(super) use uploads::moved_bytes;
 
@@ -58,9 +58,6 @@ impl Bucket {
         // A default profile must not redirect a backup that has its settings in variables.
         if needs_keys || variables.contains_key("AWS_PROFILE") {
             profile.add_settings(&mut variables)?;
-        }
-        if variables.get(IGNORES_ENDPOINTS).is_some_and(|it| it.eq_ignore_ascii_case("true")) {
-            variables.retain(|name, _| !ENDPOINTS.contains(&&name[..]));
         }
         // Without keys, the library would ask the cloud's metadata address.
         let keys = needs_keys.then(|| profile.into_keys()).transpose()?;

@@ -164,7 +164,10 @@ impl Rules {
             Err(SnapshotError::Invalid { reason, .. })
                 if self.is_replica && reason.contains("importing slots") =>
             {
-                Err(Interrupted(reason.to_owned()).into())
+                Err(Interrupted(format!(
+                    "{reason}; with `+cluster|getslotmigrations`, the follower waits for that to end"
+                ))
+                .into())
             }
             Err(error @ SnapshotError::Invalid { .. }) => {
                 let place =

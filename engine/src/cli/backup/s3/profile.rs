@@ -15,16 +15,14 @@ use object_store::aws::AwsCredential;
 use super::Variables;
 use crate::cli::Usage;
 
-pub(super) const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3"];
-pub(super) const IGNORES_ENDPOINTS: &str = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS";
+const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3"];
 /// The settings of a profile, each with the variables that override it. Of several for one variable, the first counts, in the
 /// order of AWS. `s3.endpoint_url` is the form of a plugin for its command line, which some providers of S3 describe.
-const SETTINGS: [(&str, &[&str]); 6] = [
+const SETTINGS: [(&str, &[&str]); 5] = [
     ("region", &["AWS_REGION", "AWS_DEFAULT_REGION"]),
     ("services.s3.endpoint_url", &ENDPOINTS),
     ("endpoint_url", &ENDPOINTS),
     ("s3.endpoint_url", &ENDPOINTS),
-    ("ignore_configured_endpoint_urls", &[IGNORES_ENDPOINTS]),
     ("ca_bundle", &["AWS_CA_BUNDLE"]),
 ];
 
@@ -67,6 +65,13 @@ impl Profile {
             );
             ensure!(!services.is_empty(), Usage(missing));
             settings.extend(services.into_iter().map(|(key, value)| (format!("services.{key}"), value)));
+        }
+        let ignores = variables.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS");
+        if ignores
+            .or(settings.get("ignore_configured_endpoint_urls"))
+            .is_some_and(|it| it.eq_ignore_ascii_case("true"))
+        {
+            settings.retain(|key, _| !key.ends_with("endpoint_url"));
         }
         for (setting, names) in SETTINGS {
             if !names.iter().any(|name| variables.contains_key(*name)) {
@@ -209,6 +214,9 @@ mod tests {
         ] {
             assert_eq!(endpoints(own, variable).unwrap(), [expected], "{own}");
         }
+        let ignoring = "endpoint_url = general\nservices = x\nignore_configured_endpoint_urls = true";
+        assert!(endpoints(ignoring, None).unwrap().is_empty());
+        assert_eq!(endpoints(ignoring, Some("AWS_ENDPOINT_URL")).unwrap(), ["variable"]);
         assert!(endpoints("services = z", None).unwrap_err().to_string().contains("[services z]"));
     }
 

@@ -114,8 +114,7 @@ impl Findings {
             ),
         ];
         self.advice.extend(found.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
-        if let Some(Ring { folder, .. }) = ring.filter(|it| it.bytes_max < info.number("used_memory_dataset"))
-        {
+        if let Some(Ring { folder, .. }) = ring.filter(|it| it.room() < info.number("used_memory_dataset")) {
             self.advice.insert(format!(
                 "{} may lack room for the snapshot, so the server may be unable to save during the copy; set TMPDIR to a larger disk",
                 folder.display()
@@ -177,6 +176,16 @@ impl Findings {
             }
             self.keys += field(line, "keys");
             self.sample(connection, &number.to_string())?;
+        }
+        if info.number("cluster_enabled") == 1 {
+            for name in ["slots", "info", "getslotmigrations"] {
+                if matches!(&connection.ask_all(&[["CLUSTER", name]])?[0], Value::Error(text) if text.starts_with("NOPERM"))
+                {
+                    self.advice.insert(format!(
+                        "give the user `+cluster|{name}`, with which the follower finds the masters and waits for moving slots"
+                    ));
+                }
+            }
         }
         self.obstacles.extend(connection.try_handshake().err().map(|error| error.to_string()));
         Ok(())
@@ -253,9 +262,9 @@ fn port(is_cluster: bool, scope: Scope) -> (&'static str, &'static str) {
 pub(super) fn run(source: &Source, is_cluster: bool, scope: Scope, output: Output) -> Result<ExitCode> {
     let (mut findings, mut version, mut uptime_s) = (Findings::default(), String::new(), u64::MAX);
     let masters = source.masters(&[])?;
-    let ring = Ring::create(masters.len());
+    let ring = Ring::create();
     for master in masters {
-        let mut connection = source.connect(&master.address)?;
+        let mut connection = source.connect_to(&master)?;
         let info = connection.info("all")?;
         if let Some(other) = info.master() {
             bail!(declined(format!(
@@ -309,8 +318,8 @@ mod tests {
 
     #[test]
     fn advice_fits_the_state_of_the_server() {
-        let mut ring = Ring::create(1).unwrap();
-        ring.bytes_max = 1000;
+        let mut ring = Ring::create().unwrap();
+        ring.space = |_| Ok(engine_node::host::files::Space { free: 2000, total: 2000 });
         let quiet = "cmdstat_get:calls=1 repl_backlog_size:67108864 module:name=vectorset,ver=1";
         assert_eq!(advice(quiet, Some(&ring)), "");
         for (fields, words) in [

@@ -236,7 +236,7 @@ pub(super) async fn run(source: &Source, client: Client, scope: Scope, output: O
     let (masters, mut libraries) = (masters.all, Vec::new());
     let (mut differences, bar) = (Differences::default(), bar("compared", None, Unit::Keys));
     for master in &masters {
-        let (connection, (sender, batches)) = (source.connect(&master.address)?, flume::bounded(1));
+        let (connection, (sender, batches)) = (source.connect_to(master)?, flume::bounded(1));
         let reader = std::thread::spawn(move || summarize(connection, scope, &sender));
         while let Ok(batch) = batches.recv_async().await {
             let compared = batch.into_iter().map(|expected| {
@@ -315,7 +315,7 @@ async fn find_extra(
     let mut connections = Vec::new();
     while lister.peek().await?.is_some() {
         for master in &masters[connections.len()..] {
-            connections.push(source.connect(&master.address)?);
+            connections.push(source.connect_to(master)?);
         }
         let keys = Vec::from_iter(std::iter::from_fn(|| Some(lister.listing.pop()?.key)));
         for (Master { slots, .. }, connection) in masters.iter().zip(&mut connections) {

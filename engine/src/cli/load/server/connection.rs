@@ -115,6 +115,22 @@ impl Source {
         }
     }
 
+    /// Connects to a master. Another node of a Redis Cluster may answer at its address, as behind a load balancer; its keys would
+    /// then be copied twice, and those of this master not at all.
+    pub fn connect_to(&self, master: &Master) -> Result<Connection> {
+        let mut connection = self.connect(&master.address)?;
+        if let Some((slot, _)) = master.slots.first()
+            && !connection.nodes()?.iter().any(|(it, is_own)| *is_own && it.slots == master.slots)
+        {
+            bail!(Interrupted(format!(
+                "the node at {} is not the master of slot {slot}; unless the Redis Cluster is failing over or moving slots, let \
+                 each master announce an address that leads only to it",
+                master.address
+            )));
+        }
+        Ok(connection)
+    }
+
     /// Returns the masters, as the first of these servers that answers knows them.
     pub fn masters(&self, known: &[String]) -> Result<Vec<Master>> {
         let ask = |address: &String| self.masters_of(&mut self.connect(address)?);
@@ -132,7 +148,8 @@ impl Source {
         for master in &mut masters {
             if let Some(address) = endpoint_in(&ranges, master.slots[0].0, &connection.address)
                 && address != master.address
-                && (self.connect(&address).is_ok() || self.connect(&master.address).is_err())
+                && (self.connect_to(&Master { address: address.clone(), ..master.clone() }).is_ok()
+                    || self.connect_to(master).is_err())
             {
                 master.address = address;
             }
@@ -316,6 +333,11 @@ impl Connection {
         if !self.is_cluster()? {
             return Ok(vec![Master { slots: Vec::new(), address: self.address.clone() }]);
         }
+        Ok(self.nodes()?.into_iter().map(|(master, _)| master).collect())
+    }
+
+    /// The same for a Redis Cluster, each with true if it is this server.
+    fn nodes(&mut self) -> Result<Vec<(Master, bool)>> {
         let mut masters = Vec::new();
         for line in self.text(&["CLUSTER", "NODES"])?.lines() {
             if line.contains("->-") || line.contains("-<-") {
@@ -328,33 +350,30 @@ impl Connection {
             };
             let slots = Vec::from_iter(fields.iter().skip(8).filter_map(range));
             if !slots.is_empty() {
-                masters.push(Master { slots, address: self.address_in(fields[1]) });
+                masters.push((
+                    Master { slots, address: self.address_in(fields[1]) },
+                    fields[2].contains("myself"),
+                ));
             }
         }
-        masters.sort_by_key(|master| master.slots[0]);
+        masters.sort_by_key(|(master, _)| master.slots[0]);
         if masters.is_empty() {
             bail!("no node of the Redis Cluster has slots");
         }
         Ok(masters)
     }
 
-    /// Fails while slots move to or from this server. Only newer servers have the atomic migrations, which `CLUSTER NODES` does
-    /// not show. If the user may not ask for them, the snapshot or the writes show them later.
+    /// Fails during an atomic migration of slots to or from this node, which `CLUSTER NODES` does not show. Older servers have
+    /// none. If the user may not ask, the snapshot or the writes show it later.
     pub fn refuse_migration(&mut self) -> Result<()> {
-        if self.masters()?[0].slots.is_empty() {
-            return Ok(());
-        }
         let replies = self.ask_all(&[["CLUSTER", "GETSLOTMIGRATIONS"], ["CLUSTER", "INFO"]])?;
         let is_active = |job: &Value| {
             let has_ended = |state: &Bytes| ["success", "failed", "cancelled"].iter().any(|it| state == it);
             bulks(job).windows(2).any(|field| field[0] == "state" && !has_ended(&field[1]))
         };
         let of_valkey = items(&replies[0]).iter().any(is_active);
-        let info = Info::parse(&String::from_utf8_lossy(if let Value::Bulk(text) = &replies[1] {
-            text
-        } else {
-            &[]
-        }));
+        let text = if let Value::Bulk(text) = &replies[1] { &text[..] } else { &[] };
+        let info = Info::parse(&String::from_utf8_lossy(text));
         let of_redis = ["cluster_slot_migration_active_tasks", "cluster_slot_migration_active_trim_running"];
         if of_valkey || of_redis.iter().any(|name| info.number(name) > 0) {
             Err(self.migration())

@@ -114,7 +114,9 @@ pub(super) async fn run(
         if follower.target.look(scope.databases()[0]).await.is_ok_and(|it| is_due(&it)) {
             let _ = follower.hold_all().await;
         }
-        executor::pause(RETRY_PAUSE).await;
+        // Each new copy makes all masters fork.
+        let failed = if follower.note().is_complete() { 0 } else { follower.copies.min(COPIES_MAX) };
+        executor::pause(RETRY_PAUSE * 2_u32.pow(failed)).await;
     }
 }
 

@@ -31,9 +31,11 @@ impl Masters {
     /// Connects to all masters. Fails if one has a database that `scope` can neither copy nor leave out.
     pub fn connect(source: &Source, known: &[String], scope: Scope) -> Result<Masters> {
         let all = source.masters(known)?;
-        let open = |Master { address, .. }: &Master| {
-            let mut connection = source.connect(address)?;
-            connection.refuse_migration()?;
+        let open = |master: &Master| {
+            let (mut connection, address) = (source.connect_to(master)?, &master.address);
+            if !master.slots.is_empty() {
+                connection.refuse_migration()?;
+            }
             let info = connection.info("default")?;
             // Until then, the server shows neither its history nor its keys.
             if info.number("loading") == 1 {
@@ -103,7 +105,6 @@ pub(super) fn synchronize(
     streams: Option<Vec<Progress>>,
     blocks: &Sender<Result<Block>>,
 ) -> Result<Vec<Opened>> {
-    let masters = connections.len();
     std::thread::scope(|scope| {
         // A server may wait some seconds for further replicas before it answers.
         let asked = connections.into_iter().enumerate().map(|(number, mut connection)| {
@@ -112,7 +113,7 @@ pub(super) fn synchronize(
             scope.spawn(move || {
                 let ((history, offset), blocks) = (connection.synchronize(after)?, blocks.clone());
                 let is_wanted = move || !blocks.is_disconnected();
-                Ok((receive::all(connection, offset.is_some(), masters, is_wanted), history, offset))
+                Ok((receive::all(connection, offset.is_some(), is_wanted), history, offset))
             })
         });
         Vec::from_iter(asked)

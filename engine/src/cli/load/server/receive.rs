@@ -21,20 +21,19 @@ pub(super) struct Received {
 
 /// Receives the snapshot that a master has announced, and disconnects.
 pub(super) fn snapshot(mut connection: Connection) -> Reader {
-    let (writer, reader) = pipe(Ring::create(1));
+    let (writer, reader) = pipe(Ring::create());
     std::thread::spawn(move || pass_snapshot(&mut connection, writer, || true));
     reader
 }
 
-/// Receives the snapshot of one of so many masters, if it sends one, and then its writes while they are wanted.
+/// Receives the snapshot of a master, if it sends one, and then its writes while they are wanted.
 pub(super) fn all(
     mut connection: Connection,
     has_snapshot: bool,
-    masters: usize,
     is_wanted: impl Fn() -> bool + Send + 'static,
 ) -> Received {
-    let (first, snapshot) = has_snapshot.then(|| pipe(Ring::create(masters))).unzip();
-    let (second, writes) = pipe(Ring::create(masters));
+    let (first, snapshot) = has_snapshot.then(|| pipe(Ring::create())).unzip();
+    let (second, writes) = pipe(Ring::create());
     std::thread::spawn(move || {
         let is_whole = first.is_none_or(|writer| pass_snapshot(&mut connection, writer, &is_wanted));
         let end = if is_whole { pass(&mut connection, None, &second, &is_wanted) } else { Ok(()) };

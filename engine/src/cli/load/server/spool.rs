@@ -8,27 +8,29 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use engine_node::host::files;
+use engine_node::host::files::{self, Space};
 use engine_node::width::{u64_of, usize_of};
 
 /// Bytes beyond this size go to the file.
 const MEMORY_BYTES_MAX: usize = 4 << 20;
 /// Time for which a writer waits for room before it looks after its connection.
 const WAIT_MAX: Duration = Duration::from_millis(250);
-/// A master has two pipes, and the disk may be that of the server or of a node. So each takes a third of the free space.
-const SPACE_DIVISOR: u64 = 3;
+/// The files leave a fifth of their disk free, but at most this much. The disk may be that of the server or of a node.
+const FREE_BYTES_MAX: u64 = 20 << 30;
 
-/// A file without a name, which is used as a ring.
+/// A file without a name. It grows while its disk has room, and is then used as a ring.
 pub(super) struct Ring {
     file: File,
     pub folder: PathBuf,
-    /// At this size, the writer waits for the reader, and the server for the writer.
-    pub bytes_max: u64,
+    /// Examines the disk.
+    pub space: fn(&Path) -> io::Result<Space>,
+    /// The size at which it has stopped growing. When it holds that much, the writer waits for the reader.
+    final_bytes: Option<u64>,
     /// The bytes that have left and entered the file since it was last empty.
     read: u64,
     written: u64,
@@ -60,15 +62,21 @@ pub(super) fn pipe(ring: Option<Ring>) -> (Writer, Reader) {
 }
 
 impl Ring {
-    /// Creates a file for one of so many masters, if a temporary folder is writable. `/tmp` comes last, because it is often in memory.
-    pub fn create(masters: usize) -> Option<Ring> {
+    /// Creates a file, if a temporary folder is writable. `/tmp` comes last, because it is often in memory.
+    pub fn create() -> Option<Ring> {
         let chosen = std::env::var_os("TMPDIR").filter(|it| !it.is_empty()).map(PathBuf::from);
         let folders = chosen.map_or_else(|| vec!["/var/tmp".into(), "/tmp".into()], |it| vec![it]);
         folders.into_iter().find_map(|folder: PathBuf| {
             let file = tempfile::tempfile_in(&folder).ok()?;
-            let bytes_max = files::space(&folder).ok()?.free / SPACE_DIVISOR / u64_of(masters);
-            (bytes_max > 0).then_some(Ring { file, folder, bytes_max, read: 0, written: 0 })
+            Some(Ring { file, folder, space: files::space, final_bytes: None, read: 0, written: 0 })
         })
+    }
+
+    /// Returns by how much the file may grow now; other programs and other moves also take space. It leaves as much free as it
+    /// takes, because the server may want to save a snapshot of that size on the same disk.
+    pub fn room(&self) -> u64 {
+        let Ok(Space { free, total }) = (self.space)(&self.folder) else { return 0 };
+        (free.saturating_sub(self.written) / 2).min(free.saturating_sub((total / 5).min(FREE_BYTES_MAX)))
     }
 
     fn is_empty(&self) -> bool {
@@ -77,15 +85,21 @@ impl Ring {
 
     /// Returns the offset of a position in the file, and how many of the `wanted` bytes lie between it and `end` in one piece.
     fn piece(&self, position: u64, end: u64, wanted: usize) -> (u64, usize) {
-        let offset = position % self.bytes_max;
-        (offset, usize_of((end - position).min(self.bytes_max - offset).min(u64_of(wanted))))
+        let size = self.final_bytes.unwrap_or(u64::MAX);
+        let offset = position % size;
+        (offset, usize_of((end - position).min(size - offset).min(u64_of(wanted))))
     }
 
-    /// A disk that takes nothing counts as a full ring: the pipe continues in memory when the file is read.
+    /// A disk that takes nothing counts as full. The pipe continues in memory when the file is read.
     fn write(&mut self, bytes: &[u8]) -> usize {
-        let (offset, count) = self.piece(self.written, self.read + self.bytes_max, bytes.len());
+        let end = self.final_bytes.map_or_else(|| self.written + self.room(), |size| self.read + size);
+        let (offset, count) = self.piece(self.written, end, bytes.len());
         let count = self.file.write_at(&bytes[..count], offset).unwrap_or(0);
         self.written += u64_of(count);
+        // A writer that waited for an empty file could be silent for so long that the server gives up.
+        if count == 0 && self.written > 0 {
+            self.final_bytes.get_or_insert(self.written);
+        }
         count
     }
 
@@ -94,7 +108,7 @@ impl Ring {
         self.file.read_exact_at(&mut out[..count], offset)?;
         self.read += u64_of(count);
         if self.is_empty() {
-            (self.read, self.written) = (0, 0);
+            (self.read, self.written, self.final_bytes) = (0, 0, None);
             self.file.set_len(0)?;
         }
         Ok(count)
@@ -162,8 +176,18 @@ mod tests {
 
     const RING_BYTES: usize = 100_003;
 
+    /// Returns a file that grows to [`RING_BYTES`].
     fn ring() -> Ring {
-        Ring { bytes_max: u64_of(RING_BYTES), ..Ring::create(1).unwrap() }
+        Ring { space: |_| Ok(Space { free: u64_of(RING_BYTES) + 1, total: 0 }), ..Ring::create().unwrap() }
+    }
+
+    #[test]
+    fn file_leaves_its_own_size_and_a_fifth_of_the_disk_free() {
+        let room = |written, space: fn(&Path) -> io::Result<Space>| Ring { written, space, ..ring() }.room();
+        assert_eq!(room(0, |_| Ok(Space { free: 800, total: 1000 })), 400);
+        assert_eq!(room(400, |_| Ok(Space { free: 400, total: 1000 })), 0);
+        assert_eq!(room(10, |_| Ok(Space { free: 230, total: 1000 })), 30);
+        assert_eq!(room(0, |_| Ok(Space { free: 100, total: 1000 })), 0);
     }
 
     /// Offers bytes until they are taken, or the pipe is full. Returns the rest.
@@ -187,7 +211,8 @@ mod tests {
             // The next bytes wrap around the end of the file.
             let mut received = vec![0; MEMORY_BYTES_MAX + file_bytes / 2];
             reader.read_exact(&mut received).unwrap();
-            let mut rest = fill(&writer, rest);
+            let (before, mut rest) = (rest.len(), fill(&writer, rest));
+            assert!(before - rest.len() >= file_bytes / 2);
             let error = std::thread::scope(|scope| {
                 scope.spawn(move || {
                     while !rest.is_empty() {

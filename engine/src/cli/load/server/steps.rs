@@ -24,13 +24,6 @@ const PROGRAM_BYTES: usize = 256 << 10;
 /// The commands with which Valkey 9 and Redis 8.4 tell their replicas of an atomic migration of slots.
 const OF_MIGRATIONS: [&str; 2] = ["CLUSTER", "TRIMSLOTS"];
 pub(super) const MOVED: &str = "slots of the Redis Cluster have moved";
-/// Options of Redis 8 that RingKV lacks: their commands, the first argument that may be one, and their names.
-const LACKING_OPTIONS: [(&str, usize, &str); 4] = [
-    ("SET", 3, "IFNE IFDEQ IFDNE"),
-    ("XADD XTRIM", 2, "KEEPREF DELREF ACKED IDMP IDMPAUTO"),
-    ("BITOP", 1, "DIFF DIFF1 ANDOR ONE"),
-    ("ZUNIONSTORE ZINTERSTORE", 4, "COUNT"),
-];
 
 #[derive(Debug)]
 pub(super) enum Step {
@@ -235,12 +228,21 @@ impl Converter {
     }
 }
 
-/// Returns the option for which the cluster has refused a write, if it is a known one. Other arguments may be secrets.
+/// Returns an option of Redis 8 that a write has, and RingKV lacks. No error shows the other arguments, which may be secrets.
 pub(super) fn lacking_option(command: &Command) -> Option<&'static str> {
-    let (_, first, options) =
-        LACKING_OPTIONS.iter().find(|it| it.0.split(' ').any(|name| command[0] == name))?;
-    let named = |arg: &Bytes| options.split(' ').find(|option| arg.eq_ignore_ascii_case(option.as_bytes()));
-    command.iter().skip(*first).find_map(named)
+    let is = |arg: &Bytes, word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
+    let is_id = |arg: &Bytes| arg.contains(&b'-') && arg.iter().all(|it| it.is_ascii_digit() || *it == b'-');
+    let (places, options) = match (&command[0][..], &command[1..]) {
+        (b"SET", [_, _, rest @ ..]) => (rest, "IFNE IFDEQ IFDNE"),
+        (b"XADD", [_, rest @ ..]) => (rest.split(is_id).next()?, "KEEPREF DELREF ACKED IDMP IDMPAUTO"),
+        (b"XTRIM", [_, rest @ ..]) => (rest, "KEEPREF DELREF ACKED"),
+        (b"BITOP", [_, ..]) => (&command[1..2], "DIFF DIFF1 ANDOR ONE"),
+        (b"ZUNIONSTORE" | b"ZINTERSTORE", rest) => {
+            (&rest.windows(2).rfind(|it| is(&it[0], "aggregate"))?[1..], "COUNT")
+        }
+        _ => return None,
+    };
+    places.iter().find_map(|arg| options.split(' ').find(|option| is(arg, option)))
 }
 
 /// Stops the reader of a snapshot at an error, and keeps that.
@@ -276,4 +278,24 @@ pub(super) fn step(database: Database, command: Command, position: Position) -> 
         );
     }
     Ok(Step::Write { database, slot, position, command })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_options_are_named_as_lacking() {
+        for (line, option) in [
+            ("SET n 7 ifne 1", Some("IFNE")),
+            ("SET ifne ifne", None),
+            ("XADD s ACKED 1-1 a b", Some("ACKED")),
+            ("XADD s 1-1 status acked", None),
+            ("BITOP OR one diff", None),
+            ("ZUNIONSTORE z 2 a count", None),
+            ("ZUNIONSTORE z 1 a AGGREGATE COUNT", Some("COUNT")),
+        ] {
+            assert_eq!(lacking_option(&line.split(' ').map(Bytes::from).collect()), option, "{line}");
+        }
+    }
 }
