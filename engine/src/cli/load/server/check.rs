@@ -75,6 +75,9 @@ impl Findings {
                 }
             }
         }
+        if info.0.contains_key("cmdstat_move") {
+            self.advice.insert("the server has executed MOVE, which the Redis port refuses".into());
+        }
         // This check has sent commands itself.
         if !info.0.keys().any(|name| name.starts_with("cmdstat_")) {
             self.advice.insert("the server hides its statistics, so the commands of the application are not checked; run its tests against `ringkv demo`".into());
@@ -325,6 +328,7 @@ mod tests {
         for (fields, words) in [
             ("repl_backlog_size:1", "repl-backlog-size"),
             ("rdb_last_bgsave_status:err", "snapshot has failed"),
+            ("cmdstat_move:calls=1", "MOVE"),
             ("min_slaves_good_slaves:1", "min-replicas-to-write"),
             ("used_memory_dataset:1001", "TMPDIR"),
             ("module:name=search,ver=1", "--skip-unsupported"),
