@@ -158,6 +158,40 @@ fn lost_leader_gets_keys_named_and_ends_a_broadcast() {
 }
 
 #[test]
+fn write_at_the_successor_of_a_moved_or_frozen_leader_invalidates() {
+    let cluster = start(3);
+    let leader = cluster.node(cluster.wait_for_preferred_leaders()[&1]);
+    let (near, next) = (cluster.node(leader.id % 3 + 1), cluster.node((leader.id + 1) % 3 + 1));
+    let (mut client, mut writer) = (tracking(near.resp_one_shard, ""), Redis::connect(near.resp_one_shard));
+    exchange(&mut client, &["GET moved"]);
+    transfer(&cluster, 1, next.id);
+    writer.insist("SET moved 1");
+    assert_eq!(read(&mut client), "invalidate moved");
+    transfer(&cluster, 1, leader.id);
+    // A slow transfer counts as a gap, which may invalidate the key at once.
+    while exchange(&mut client, &["GET frozen"]) != "Null" {}
+    leader.signal(Signal::Stop);
+    writer.insist("SET frozen 1");
+    assert_eq!(read(&mut client), "invalidate frozen");
+}
+
+#[test]
+fn broadcast_begins_in_a_transaction_and_ends_after_its_replies() {
+    let cluster = start(1);
+    let port = cluster.node(1).resp_one_shard;
+    let [mut admin, mut client] = [(); 2].map(|()| Redis::connect(port));
+    assert_eq!(admin.insist("ACL SETUSER app on >secret +@all ~*"), Value::OK);
+    let redirect = format!("CLIENT TRACKING ON BCAST REDIRECT {}", text(&admin.ask("CLIENT ID")));
+    let begun = exchange(&mut client, &["AUTH app secret", "MULTI", &redirect, "EXEC", "INCR n"]);
+    assert_eq!(begun, "OK, OK, QUEUED, OK, 1");
+    // The node may no longer name the keys of other databases to this user.
+    assert_eq!(admin.ask("ACL SETUSER app db=0"), Value::OK);
+    client.send(&["INCR n"]);
+    assert_eq!([read(&mut client), read(&mut client)], ["2", "closed"]);
+    assert_eq!(text(&admin.ask("PING")), "PONG");
+}
+
+#[test]
 fn large_flush_names_the_keys_and_sends_null_to_a_broadcast() {
     let cluster = start(1);
     let port = cluster.node(1).resp_one_shard;

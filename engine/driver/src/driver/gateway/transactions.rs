@@ -269,6 +269,7 @@ impl Gateway {
         mut on_outcome: impl FnMut(Outcome),
     ) {
         let (mut deadline, mut pause, is_long) = (terms.deadline, MAP_PAUSE, coordinator.is_long());
+        let mut outcome = None;
         loop {
             let next = coordinator.next(&Outlook {
                 shard_of: &|slot| self.shard_of_slot(slot),
@@ -276,9 +277,9 @@ impl Gateway {
                 wall_ms: crate::driver::clock::wall_ms(),
                 is_late: Instant::now() >= deadline,
             });
-            if !(terms.awaits_finish && matches!(next, Next::Send(_))) {
-                coordinator.take_outcome().into_iter().for_each(&mut on_outcome);
-            }
+            outcome = outcome.or_else(|| coordinator.take_outcome());
+            let may_wait = terms.awaits_finish && matches!(next, Next::Send(_));
+            outcome.take_if(|it| !(may_wait && has_committed(it))).into_iter().for_each(&mut on_outcome);
             match next {
                 Next::Send(programs) => {
                     let (begun, mut results) = (Instant::now(), Vec::with_capacity(programs.len()));
@@ -334,6 +335,11 @@ impl Gateway {
         call.state = self.send_here(0, shard, op);
         call
     }
+}
+
+fn has_committed(outcome: &Outcome) -> bool {
+    let has_replies = |answer: &StepResult| matches!(answer, Ok(Answer::Executed { replies: Some(all), .. }) if !crate::machine::Replies::are_discarded(all));
+    matches!(outcome, Outcome::Answers(answers) if answers.iter().any(has_replies))
 }
 
 async fn wait_for_map(pause: &mut Duration) {

@@ -247,8 +247,8 @@ pub enum Task {
     Script(scripts::Task),
     /// A script without keys on the cluster port.
     Keyless(Box<Call>),
-    /// `CLIENT TRACKING ON`, while the node does not follow the changes yet.
-    AwaitTracking,
+    /// `CLIENT TRACKING ON`, while the node does not follow the changes yet. Then it gets this reply.
+    AwaitTracking(Value),
 }
 
 impl Task {

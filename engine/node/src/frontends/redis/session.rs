@@ -274,6 +274,7 @@ impl Session {
         if self.transaction.is_some() {
             match &spec.name[..] {
                 "exec" | "discard" | "multi" | "watch" | "quit" | "reset" => {}
+                "client|tracking" => return super::tracking::after_watch(self.queue(spec, args, node)),
                 _ => return self.queue(spec, args, node),
             }
         }
@@ -347,7 +348,9 @@ impl Session {
             "quit" => Action::Close(Value::OK),
             "waitaof" => wait_for_disks(&args).unwrap_or_else(|error| Value::error(error).into()),
             "client|tracking" => match self.local(spec, &args, node) {
-                Value::Simple(_) if self.tracking.is_some() => Action::Task(Task::AwaitTracking),
+                reply @ Value::Simple(_) if self.tracking.is_some() => {
+                    Action::Task(Task::AwaitTracking(reply))
+                }
                 reply => reply.into(),
             },
             "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args, &mut self.caller),

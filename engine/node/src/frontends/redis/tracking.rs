@@ -15,6 +15,7 @@ use bytes::Bytes;
 use net::map::SlotRange;
 use net::resp::Value;
 
+use super::action::{Action, Task};
 use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer, is_about_scripts};
 use super::values::{bulk, number};
 use crate::machine::directive::Space;
@@ -202,6 +203,14 @@ impl Tracking {
     }
 }
 
+/// Lets a queued `CLIENT TRACKING` wait for the watch, because its transaction cannot.
+pub(super) fn after_watch(queued: Action) -> Action {
+    match queued {
+        Action::Reply(reply @ Value::Simple(_)) => Action::Task(Task::AwaitTracking(reply)),
+        refused => refused,
+    }
+}
+
 impl Session {
     /// True if the session tracks keys with `BCAST`.
     pub(super) fn is_broadcast(&self) -> bool {
@@ -251,7 +260,7 @@ impl Session {
             b"off" => self.stop_tracking(node),
             b"on" => {
                 let options = options.after(self.tracking.as_ref().map(|it| &it.options))?;
-                // A transaction cannot wait for the watch.
+                // A transaction has waited for the watch before its `EXEC`.
                 node.registry().tracking.enter(&self.row, self.space, &options, self.last_command != "exec");
                 self.row.set_tracking(Some(options.redirect.unwrap_or(0)));
                 self.tracking.get_or_insert_default().options = options;

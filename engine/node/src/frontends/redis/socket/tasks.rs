@@ -99,7 +99,7 @@ pub(super) async fn run(
             Ok(Value::OK)
         }
         Task::Script(task) => Ok(scripts::run(tasks.server, tasks.cluster, task).await),
-        Task::AwaitTracking => Ok(invalidations::await_watch(&tasks.server.registry).await),
+        Task::AwaitTracking(reply) => Ok(invalidations::await_watch(&tasks.server.registry, reply).await),
     };
     result.unwrap_or_else(|error| error)
 }

@@ -153,6 +153,8 @@ struct Client {
 struct Clients {
     all: BTreeMap<u64, Client>,
     prefixes: BTreeMap<(Space, Bytes), BTreeSet<u64>>,
+    /// Until then, the watch is needed even without a client.
+    expected_until: Option<Instant>,
 }
 
 /// The table of a node.
@@ -213,8 +215,16 @@ impl Table {
         }
     }
 
+    /// Starts the watch for a client that is about to enter.
+    pub fn expect_client(&self) {
+        lock(&self.clients).expected_until = Some(Instant::now() + START_MAX);
+        self.demand.ring();
+    }
+
+    /// True if it has a client, or expects one.
     pub fn has_clients(&self) -> bool {
-        !lock(&self.clients).all.is_empty()
+        let clients = lock(&self.clients);
+        !clients.all.is_empty() || clients.expected_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns the numbers of clients, of their keys, and of their prefixes.

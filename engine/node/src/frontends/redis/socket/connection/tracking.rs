@@ -17,11 +17,13 @@ use crate::driver::gateway::Receipts;
 use crate::frontends::redis::socket::tasks::invalidations::catch_up;
 use crate::frontends::redis::tracking::{Cache, Change, Client, Keys, Notice, Table};
 use crate::frontends::redis::values::{bulk, number, value_bytes};
-use crate::frontends::redis::{Action, Session};
+use crate::frontends::redis::{Action, Row, Session};
 use crate::width::u64_of;
 
 /// Number of receipts that an idle connection keeps. A later change without one only causes a needless invalidation.
 const IDLE_RECEIPTS: usize = 16;
+/// Limit on the invalidations that wait at a connection of another user. Beyond it, the redirecting one is closed.
+const FOREIGN_BYTES_MAX: usize = 1 << 20;
 
 /// The state of a connection that tracks keys.
 #[derive(Default)]
@@ -212,7 +214,13 @@ impl Connection {
         let Some(id) = tracking.options.redirect else { return self.send_invalidation(keys, false) };
         match self.server.registry.row(id) {
             Some(_) if id == self.session.row.id => self.send_invalidation(keys, true),
-            Some(row) => row.notices.put(Notice::Redirected(keys)),
+            Some(row) => {
+                let notice = Notice::Redirected(keys);
+                if row.notices.bytes() + notice.bytes() > FOREIGN_BYTES_MAX && !self.has_user_of(&row) {
+                    return self.close_stale();
+                }
+                row.notices.put(notice);
+            }
             None => {
                 tracking.is_redirect_broken = true;
                 if self.session.version() == Version::Resp3 {
@@ -238,11 +246,21 @@ impl Connection {
 
     /// Ends the connection, and the one that gets its invalidations. Their client then empties its cache.
     fn close_stale(&mut self) {
-        self.phase = Phase::Broken;
         let redirect = self.session.tracking.as_ref().and_then(|it| it.options.redirect);
         if let Some(row) = redirect.and_then(|id| self.server.registry.row(id)) {
-            row.notices.put(Notice::Lost);
+            row.notices.put(if self.has_user_of(&row) { Notice::Lost } else { Notice::Redirected(None) });
         }
+        self.session.stop_tracking(&*self.server);
+        // Started commands get their replies, or a library would send them again. Only these may wait for ever.
+        let is_waiting =
+            self.blocking.is_some() || self.under_way.iter().any(|it| matches!(it.work, Work::Task(_)));
+        (self.phase, self.waiting) =
+            (self.phase.max(if is_waiting { Phase::Broken } else { Phase::Closing }), None);
+    }
+
+    /// `REDIRECT` takes any connection, and must not let one user close those of another.
+    fn has_user_of(&self, row: &Row) -> bool {
+        self.session.caller.name() == Some(row.detail().user.as_str())
     }
 
     /// Ends the connection, unless it waits for something.

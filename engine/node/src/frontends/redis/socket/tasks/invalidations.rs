@@ -171,8 +171,9 @@ pub(crate) async fn catch_up(
     within(limit, table.progress.catch_up(gateway, &all_changes(), wanted)).await == Some(true)
 }
 
-/// Returns the reply to a client's first `CLIENT TRACKING ON`, once the node follows the changes.
-pub(super) async fn await_watch(registry: &Registry) -> Value {
+/// Returns the reply to `CLIENT TRACKING`, once the node follows the changes.
+pub(super) async fn await_watch(registry: &Registry, reply: Value) -> Value {
+    registry.tracking.expect_client();
     within(START_MAX, registry.tracking.progress.until(|marks| !marks.is_empty())).await;
-    Value::OK
+    reply
 }
