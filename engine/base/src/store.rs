@@ -202,7 +202,7 @@ pub enum Lookup {
 /// How much of a value the caller of [`EngineValueFiles::get_many`] needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
-    /// Its [start](start_bytes).
+    /// Its start (`start_bytes`).
     Start,
     /// The start of a string, or the whole head of a collection.
     Head,

@@ -130,7 +130,7 @@ pub fn read_all(reads: &[(&OpenFile, u64, usize)], each: &mut Each<'_>) {
     }
 }
 
-/// Divides reads into groups whose buffers fit into [`AHEAD_BUFFER_BYTES`]. A larger read is alone in its group.
+/// Divides reads into groups whose buffers fit into `AHEAD_BUFFER_BYTES`. A larger read is alone in its group.
 pub fn groups<T>(reads: &[T], bytes_of: impl Fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
     let buffer_bytes = move |read: &T| bytes_of(read).next_multiple_of(PAGE_BYTES) + PAGE_BYTES;
     let mut used_bytes = 0;

@@ -46,7 +46,7 @@ pub trait EngineValueFiles: HasData {
         true
     }
 
-    /// Like [`StorageEngine::get`], but may return only the [start](super::start_bytes) of a value, and the number of bytes that it leaves out.
+    /// Like [`StorageEngine::get`], but may return only the start (`start_bytes`) of a value, and the number of bytes that it leaves out.
     fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
         Ok((self.data().get(key, tier)?, 0))
     }

@@ -1,7 +1,7 @@
 //! What each request needs, and whether a user has it.
 //!
 //! Permissions are named after Redis commands. A request of the binary protocol or HTTP needs the command that does the
-//! same. Three more permissions cover what Redis does not have: [`METRICS`], [`MANAGE`] and `backup`.
+//! same. Three more permissions cover what Redis does not have: [`METRICS`], `MANAGE` and `backup`.
 
 use std::fmt;
 

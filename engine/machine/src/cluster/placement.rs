@@ -61,7 +61,7 @@ pub(crate) fn leader_rank(shard: u32, node: u64, nodes: &[u64]) -> usize {
     }
 }
 
-/// Returns the nodes that vote, by rank: in the order of the placement, then by [`leader_rank`].
+/// Returns the nodes that vote, by rank: in the order of the placement, then by `leader_rank`.
 pub fn ranked(shard: u32, members: &raft::ConfState, placed: &[u64]) -> Vec<u64> {
     let all = voter_nodes(members);
     let mut nodes = all.clone();
@@ -120,7 +120,7 @@ pub fn place_founders(map: &mut ClusterMap) {
     }
 }
 
-/// Returns the nodes on which each shard of a map should be placed, by rank: see [`plan::plan_on_cores`].
+/// Returns the nodes on which each shard of a map should be placed, by rank: see `plan::plan_on_cores`.
 pub fn planned(map: &ClusterMap, is_available: impl Fn(&NodeInfo) -> bool) -> Vec<Vec<u64>> {
     let node = |node: &NodeInfo| plan::PlacedNode {
         id: node.id,

@@ -14,7 +14,7 @@
 //! - the cores of a node have equal parts of its replicas and of its leaders;
 //! - as few replicas as possible move.
 //!
-//! **Invariant**: each step strictly improves a measure or does nothing, and [`plan`] repeats the steps until
+//! **Invariant**: each step strictly improves a measure or does nothing, and `plan_on_cores` repeats the steps until
 //! nothing changes. So its result is a fixed point.
 
 mod balance;
