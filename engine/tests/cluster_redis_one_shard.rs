@@ -177,5 +177,7 @@ fn node_starts_while_its_one_shard_port_is_in_use() {
     assert!(!error.contains(&cluster.node(1).resp_one_shard.port().to_string()), "{error}");
     assert_eq!(cluster.node(1).wait_to_say("starts without its Redis port", 1), 1);
     cluster.node(1).wait_to_say("is for HTTP", 1);
-    assert_eq!(cluster.node(1).says("redis://"), 0, "the address is that of the other process");
+    let node = cluster.node(1);
+    assert_eq!(node.says(&format!("redis://{} serves the namespaces", node.resp)), 1);
+    assert_eq!(node.says("redis://"), 1, "the other address is that of the other process");
 }
