@@ -21,6 +21,8 @@ use super::trace::note;
 use super::world::{Place, World, index_of};
 use crate::cluster::replica_id;
 use crate::core::{Event, ReplicaId};
+use crate::machine::command::StoredKey;
+use crate::machine::split;
 use crate::store::values::ValueStore;
 use crate::store::values::repair::{Held, find};
 use crate::store::{EngineRepair, StorageEngine};
@@ -67,6 +69,14 @@ fn check_supplies(engine: &SimEngine, others: &[Arc<SimEngine>], rng: &mut Rng) 
     Some(own)
 }
 
+/// True if `other` has given a key to a child, and `own` has yet to. What `other` has left of that key is no copy: the trim
+/// removes it, and the child's copy may be damaged.
+fn has_split_off(other: &SimEngine, own: &SimEngine, key: &[u8]) -> bool {
+    let Ok(slot) = StoredKey::parse(key).map(StoredKey::owner_slot) else { return false };
+    let lacks = |engine| matches!(split::read(engine), Ok(Ok(Some(domain))) if !domain.slots.contains(slot));
+    lacks(other) && !lacks(own)
+}
+
 impl World {
     /// Lets the data of a node rot, and its scrubber work.
     pub(super) fn rot(&mut self, node: usize) {
@@ -90,7 +100,7 @@ impl World {
                     note!(self.now, self.nodes[node].id, 0, "damage tables", shard = replica.shard);
                     engine.damage_tables(rng);
                 } else if let Some((key, value)) = engine.pick_value(rng)
-                    && sources.any(|other| other.keeps(&key, &value))
+                    && sources.any(|other| other.keeps(&key, &value) && !has_split_off(other, &engine, &key))
                 {
                     note!(self.now, self.nodes[node].id, 0, "damage a value", shard = replica.shard);
                     self.counts.values_damaged += 1;
