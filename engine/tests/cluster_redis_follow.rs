@@ -309,12 +309,14 @@ fn check_names_obstacles_and_leads_to_the_redis_port() {
     let said = check(&url, 0);
     has(&said, &["with 2 keys", "found nothing", "connect to the Redis port", "client-output-buffer-limit"]);
     assert!(!said.contains("shard") && !said.contains("plain"), "{said}");
-    source.client().ask_all(&["RENAME a c", "MOVE b 17"]);
+    source.client().ask_all(&["RENAME a c", "DEL b", "SELECT 17", "SET b 2"]);
     has(&check(&format!("{url}/0"), 0), &["with 1 keys", "connect to the Redis port"]);
     has(
         &check(&format!("{url}/17 --namespace 5 --sharded"), 0),
         &["RENAME need a common hash tag", "plain port"],
     );
+    source.client().ask("MOVE missing 1");
+    has(&check(&format!("{url}/0"), 1), &["obstacle: the server has executed MOVE"]);
     let commands =
         ["SWAPDB 1 2", "SETRANGE big 9000000 x", "CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru"];
     source.client().ask_all(&commands);

@@ -45,6 +45,9 @@ struct Findings {
     spanning: BTreeSet<String>,
     #[serde(skip)]
     modules: BTreeSet<String>,
+    /// True if the server has executed `MOVE`.
+    #[serde(skip)]
+    has_moved: bool,
 }
 
 /// Returns the number in `name=5` among the fields of a line of `INFO`.
@@ -75,20 +78,20 @@ impl Findings {
                 }
             }
         }
-        if info.0.contains_key("cmdstat_move") {
-            self.advice.insert("the server has executed MOVE, which the Redis port refuses".into());
-        }
+        self.has_moved |= field(info.text("cmdstat_move"), "calls") > 0;
         // This check has sent commands itself.
         if !info.0.keys().any(|name| name.starts_with("cmdstat_")) {
             self.advice.insert("the server hides its statistics, so the commands of the application are not checked; run its tests against `ringkv demo`".into());
         }
         let policy = info.text("maxmemory_policy");
         if info.number("maxmemory") > 0 && policy != "noeviction" {
-            let found = format!(
-                "the server evicts keys ({policy}), but RingKV never does; give each key a time to live, or enough disk space"
-            );
-            (if info.number("evicted_keys") > 0 { &mut self.obstacles } else { &mut self.advice })
-                .insert(found);
+            let (list, what) = match info.number("evicted_keys") {
+                0 => (&mut self.advice, "may evict"),
+                _ => (&mut self.obstacles, "has evicted"),
+            };
+            list.insert(format!(
+                "the server {what} keys ({policy}), but RingKV never does; give each key a time to live, or enough disk space"
+            ));
         }
     }
 
@@ -151,6 +154,9 @@ impl Findings {
 
     /// Adds what depends on the options of the copy.
     fn note_options(&mut self, is_cluster: bool, scope: Scope) {
+        if self.has_moved && !scope.is_sharded {
+            self.obstacles.insert("the server has executed MOVE, which the Redis port refuses".into());
+        }
         let listed = |names: &BTreeSet<String>| Vec::from_iter(names.iter().map(String::as_str)).join(", ");
         if !self.modules.is_empty() && !scope.skips_module_data {
             self.advice.insert(format!(
@@ -328,7 +334,6 @@ mod tests {
         for (fields, words) in [
             ("repl_backlog_size:1", "repl-backlog-size"),
             ("rdb_last_bgsave_status:err", "snapshot has failed"),
-            ("cmdstat_move:calls=1", "MOVE"),
             ("min_slaves_good_slaves:1", "min-replicas-to-write"),
             ("used_memory_dataset:1001", "TMPDIR"),
             ("module:name=search,ver=1", "--skip-unsupported"),
