@@ -173,12 +173,12 @@ impl Health<'_> {
     fn stuck_members(&self) -> Option<Vec<NodeId>> {
         let (position, entry) =
             (self.apply.position(self.raft).0, self.apply.halt.filter(|_| self.raft.is_leader())?.0);
-        // Only this leader could have answered an entry of its term.
+        // Only this leader could have answered an entry of its term. A learner has never led, so it has answered none.
         let is_own = self.raft.has_entry(entry, self.raft.term());
         let mut stuck = Vec::new();
         for peer in self.raft.peers() {
             match self.repair.healing.report_of(peer.node) {
-                _ if is_own
+                _ if (is_own || peer.learner)
                     && (is_replaced(self.raft, peer)
                         || (peer.active && peer.state == PeerState::Snapshot)) => {}
                 Some(Unfit::Halted { position: at @ 1.., replayed })
