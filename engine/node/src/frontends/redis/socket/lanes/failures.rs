@@ -1,4 +1,4 @@
-//! The calls behind one that has [failed](stops_pipeline).
+//! Handles the later calls of a pipeline after one of its calls has [failed](stops_pipeline).
 //!
 //! Invariants:
 //! - No call is sent once an earlier one is known to have failed. On the one-shard port none is in flight either (`order`).
