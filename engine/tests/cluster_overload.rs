@@ -173,11 +173,16 @@ fn clients_that_never_read_affect_no_other_client() {
     let get = Op::Get { key: "large".into(), consistency: ReadConsistency::Linearizable };
     // Each client requests half a gigabyte and reads nothing of it.
     let mut slow_reader: Vec<Wire> = (0..CLIENTS).map(|_| cluster.node(leader).wire()).collect();
-    for wire in &mut slow_reader {
+    let ask = |wire: &mut Wire| {
         for _ in 0..REQUESTS {
             wire.send(1, get.clone()).expect("requests are short");
         }
-    }
+    };
+    // One client asks before the others, whose reads may fill the shard's queue while they wait for a majority.
+    let mut late = slow_reader.pop().expect("many");
+    ask(&mut late);
+    assert!(other_client.call(1, get.clone()).is_ok());
+    slow_reader.iter_mut().for_each(ask);
     for number in 0..200 {
         let written = other_client.call(1, put(format!("k{number}"), "v".into(), WriteConsistency::Strong));
         assert!(written.is_ok(), "{written:?}");
@@ -188,8 +193,7 @@ fn clients_that_never_read_affect_no_other_client() {
         "others read on"
     );
     all_stay_small(&cluster);
-    // One of them reads after all and gets an answer to every request.
-    let mut late = slow_reader.pop().expect("many");
+    // That client reads after all, and gets an answer to every request.
     let tally = Tally::read(&mut late, REQUESTS, SOON);
     assert!(tally.written > 0 && tally.refused == 0, "{tally:?}");
     drop(slow_reader);
