@@ -27,9 +27,11 @@ pub(super) fn agree(engine: &dyn StorageEngine, model: &Model) {
         assert!(is_right(key, (follow(located), 0)), "seek_all of {key:?}");
     }
     for key in &keys {
-        let is_in_memory = engine.get(key, ReadTier::Memory).expect("get") != Lookup::NotInMemory;
-        let found = follow(engine.seek(key).expect("seek"));
-        assert!(!(is_in_memory && found == Lookup::NotInMemory), "seek misses {key:?} in memory");
+        let is_in_memory = || engine.get(key, ReadTier::Memory).expect("get") != Lookup::NotInMemory;
+        let (was_in_memory, found) = (is_in_memory(), follow(engine.seek(key).expect("seek")));
+        // A compaction may replace the key's table meanwhile.
+        let is_missed = found == Lookup::NotInMemory && was_in_memory && is_in_memory();
+        assert!(!is_missed, "seek misses {key:?} in memory");
         assert!(is_right(key, (found, 0)), "seek of {key:?}");
     }
     for need in [Need::Start, Need::Head, Need::Whole] {
