@@ -44,11 +44,13 @@ class Application:
 
 APPLICATIONS = {
     "redis-py": Application("python with_redis_py.py", "python with_redis_py.py work"),
+    "python-redis-lock": Application("python with_redis_lock.py", "python with_redis_lock.py work"),
     "limits": Application("python with_limits.py", "python with_limits.py work"),
     "celery": Application("python with_celery.py", "python -m celery --app with_celery worker --concurrency 2 --task-events"),
     "rq": Application("python with_rq.py", "python -m rq.cli worker --with-scheduler --url {url}"),
     "dramatiq": Application("python with_dramatiq.py", "python -m dramatiq with_dramatiq --processes 1 --threads 4"),
     "huey": Application("python with_huey.py", "python -m huey.bin.huey_consumer with_huey.huey --workers 2"),
+    "taskiq": Application("python with_taskiq.py", "python -m taskiq worker with_taskiq:broker --workers 1"),
     "channels": Application("python with_channels.py", "python with_channels.py work"),
     "sidekiq": Application("ruby with_sidekiq.rb", "sidekiq --require ./with_sidekiq.rb --concurrency 4"),
     "redlock": Application("node with_redlock.js", "node with_redlock.js work"),
