@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::ops::RangeInclusive;
 
 use crate::vm::{Error, FORWARD, Item, Lua};
-use crate::{compile, number};
+use crate::{compile, convert, number};
 
 /// The largest product of the lengths of a pattern and its subject. Luau cannot be interrupted while it scans
 /// the subject for one item of the pattern, and an item such as `[abc]` can be as long as the pattern.
@@ -25,6 +25,7 @@ pub(crate) fn register(lua: Lua<'_>) {
         &[
             (c"collectgarbage", collectgarbage),
             (c"unpack", unpack),
+            (c"tostring", tostring),
             (c"select", |lua| with_ints(lua, 1..=1)),
             (c"tonumber", |lua| with_ints(lua, 2..=2)),
         ],
@@ -128,7 +129,22 @@ fn collectgarbage(lua: Lua<'_>) -> Result<c_int, Error> {
         b"step" => lua.push_boolean(false),
         b"stop" | b"restart" => lua.push_number(0.0),
         b"setpause" | b"setstepmul" => lua.push_number(200.0),
-        _ => return Err(lua.bad_argument(1, "invalid option")),
+        other => return Err(lua.bad_argument(1, &format!("invalid option '{}'", convert::line(other)))),
+    }
+    Ok(1)
+}
+
+/// Returns the result of `__tostring` as it is, and the text of `cjson.null` as C writes it.
+fn tostring(lua: Lua<'_>) -> Result<c_int, Error> {
+    match lua.get(1) {
+        Item::Null => lua.push_string(b"userdata: (nil)")?,
+        Item::Table if lua.push_metatable(1) && lua.push_field(-1, c"__tostring") != Item::Nil => {
+            lua.push_copy(1);
+            if !lua.call(1, 1, 0) {
+                return Err(Error::Top);
+            }
+        }
+        _ => return Ok(FORWARD),
     }
     Ok(1)
 }
@@ -216,18 +232,31 @@ fn format(lua: Lua<'_>) -> Result<c_int, Error> {
     let (mut rewritten, mut copied, mut index) = (Vec::new(), 0, 1);
     let mut bytes = text.iter().enumerate();
     while let Some((at, _)) = bytes.find(|(_, byte)| **byte == b'%')
-        && let Some((_, letter)) = bytes.next()
+        && let Some((end, letter)) = bytes.find(|(_, byte)| !b"-+ #.0123456789".contains(byte))
         && index < lua.top()
     {
         index += c_int::from(*letter != b'%');
+        let options = &text[at + 1..end];
+        let is_zero = |code: f64| c_int::try_from(number::truncate(code)).unwrap_or(0) as u8 == 0;
         let item = match (letter, lua.get(index)) {
-            (b's', Item::String(string)) if string.len() < 100 && string.contains(&0) => &b"%.99s"[..],
-            (b'c', _) if lua.number(index).is_some_and(|code| code as c_int as u8 == 0) => b"%.0s",
+            (b's', Item::String(string))
+                if options.is_empty() && string.len() < 100 && string.contains(&0) =>
+            {
+                "%.99s".to_owned()
+            }
+            (b'c', _) if lua.number(index).is_some_and(is_zero) => {
+                // Only the spaces before the byte remain.
+                let digits = options.iter().skip_while(|byte| b"+ #0".contains(byte)).take(2);
+                let width = digits
+                    .map_while(|digit| char::from(*digit).to_digit(10))
+                    .fold(0, |all, digit| 10 * all + digit);
+                format!("%{}.0s", width.saturating_sub(1))
+            }
             _ => continue,
         };
         lua.check(at + rewritten.len())?;
-        rewritten.extend(text[copied..at].iter().chain(item));
-        copied = at + 2;
+        rewritten.extend(text[copied..at].iter().chain(item.as_bytes()));
+        copied = end + 1;
     }
     if copied > 0 {
         rewritten.extend(&text[copied..]);

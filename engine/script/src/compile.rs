@@ -45,7 +45,7 @@ pub(crate) fn compile(source: &[u8]) -> Result<Vec<u8>, String> {
 
 fn compile_here(source: &[u8]) -> Vec<u8> {
     // After a first statement, Luau ignores comments such as `--!optimize 2`.
-    let source = [b"do end ", &*crate::varargs::declare_arg(source)].concat();
+    let source = [b"do end ", &*crate::dialect::translate(source)].concat();
     // Optimizations assume Luau's own libraries, and can make bytecode much larger than its source.
     let mut options = ffi::lua_CompileOptions::default();
     options.optimizationLevel = 0;

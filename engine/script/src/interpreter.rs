@@ -10,6 +10,7 @@ use resp::Value;
 use crate::functions::{self, Loading};
 use crate::header::{self, Flags};
 use crate::sandbox::{self, CALLING, HANDLER, LIBRARY_GLOBALS, LOADING, PHASE, SCRIPT_GLOBALS};
+use crate::snapshot::Snapshot;
 use crate::vm::{Item, Lua, REGISTRY, Vm};
 use crate::{Call, Host, Library, Limits, Sha, Stop, compile, convert};
 
@@ -126,9 +127,12 @@ impl Interpreter {
             };
             let Some(found) = found else { return Ok(Value::error("ERR Function not found")) };
             lua.push_field(REGISTRY, functions::WANTED);
+            let snapshot = Snapshot::take(lua)?;
+            lua.push_field(REGISTRY, functions::WANTED);
             push_array(lua, call.keys)?;
             push_array(lua, call.args)?;
-            invoke(lua, 2, Some(found.flags), call, &found.name)
+            let reply = invoke(lua, 2, Some(found.flags), call, &found.name)?;
+            snapshot.check(lua).map(|()| reply)
         });
         self.clean_up();
         reply

@@ -8,15 +8,16 @@
 //!     header      the `#!` line
 //!     sandbox     the globals that scripts see (sandbox.lua)
 //!       api  functions  base  bit  cjson  cmsgpack  structs      the libraries
+//!     snapshot    the variables of a library, before and after a call
 //!     convert     replies to Lua values, and back
 //!   vm            all access to Luau; the limits
-//!     compile  varargs  number
+//!     compile  dialect  number
 //! ```
 //!
 //! Invariants:
 //!
 //! - Nothing survives a run. All shared tables are read-only, settings are reset, and the body of a library runs
-//!   again before each call of one of its functions.
+//!   again before each call of one of its functions. A call that changes what the body has made ends with [`Stop::State`].
 //! - A script cannot catch a [`Stop`]: every later call, return and loop iteration raises it again.
 
 mod api;
@@ -26,13 +27,14 @@ mod cjson;
 mod cmsgpack;
 mod compile;
 mod convert;
+mod dialect;
 mod functions;
 mod header;
 mod interpreter;
 mod number;
 mod sandbox;
+mod snapshot;
 mod structs;
-mod varargs;
 mod vm;
 
 use std::fmt;
@@ -120,6 +122,9 @@ pub enum Stop {
     Killed,
     /// The host returned [`Abort`].
     Aborted,
+    /// A function has changed a variable or table of its library. Redis would keep the change for the next call, but
+    /// that call may run on another thread or node.
+    State,
 }
 
 impl Stop {
@@ -131,6 +136,10 @@ impl Stop {
             Stop::Memory => "ERR Script exceeded its memory limit and had no effect",
             Stop::Killed => "ERR Script killed by user with SCRIPT KILL...",
             Stop::Aborted => "ERR Script was aborted and had no effect",
+            Stop::State => {
+                "ERR Function changed a local variable or table of its library and had no effect. Keep state in a key, \
+                 or declare the variable inside the function"
+            }
         })
     }
 }

@@ -3,6 +3,9 @@
 
 local freeze, clone, sort, protected = table.freeze, table.clone, table.sort, pcall
 
+-- This file is translated like a script, so it needs this function too.
+function __all(...) return ... end
+
 local function pick(from, names)
     local picked = {}
     for name in names:gmatch("%S+") do
@@ -43,8 +46,9 @@ base.table = pick(table, "concat getn insert maxn remove")
 getmetatable("").__index = base.string
 freeze(getmetatable(""))
 
--- Builds the table `arg` of a function with `...`; see varargs.rs.
+-- dialect.rs inserts the calls of these two.
 function base.__arg(...) return { n = select("#", ...), ... } end
+base.__all = __all
 
 local function expect_function(value, name)
     if type(value) ~= "function" then
@@ -68,6 +72,9 @@ end
 
 local function visitor(iterate, name)
     return function(list, visit)
+        if type(list) ~= "table" then
+            error("bad argument #1 to '" .. name .. "' (table expected, got " .. type(list) .. ")", 2)
+        end
         expect_function(visit, name)
         for key, value in iterate(list) do
             local result = visit(key, value)
@@ -77,6 +84,62 @@ local function visitor(iterate, name)
 end
 base.table.foreach, base.table.foreachi = visitor(pairs, "foreach"), visitor(elements, "foreachi")
 
+local is_builtin = {}
+for _, library in ipairs({ base, base.coroutine, base.math, base.string, base.table }) do
+    for name in pairs(library) do is_builtin[name] = true end
+end
+
+local function bad_argument(kind, number, name, reason)
+    if not is_builtin[name] then return nil end
+    if kind == "missing" then reason = reason:gsub("^%a+ expected$", "%0, got no value") end
+    return "bad argument #" .. number .. " to '" .. name .. "' (" .. reason .. ")"
+end
+
+-- Returns a function that names the operand that is to blame: the first, unless it can be converted.
+local function operands(verb)
+    return function(first, second)
+        if first == "number" or (first == "string" and second ~= "number") then first = second end
+        return "attempt to " .. verb .. " a " .. first .. " value"
+    end
+end
+
+-- Luau's errors, and those of Lua 5.1 for a value that is not in a variable.
+local wordings = {
+    { "^(invalid) argument #(%d+) to '(%w+)' %((.*)%)$", bad_argument },
+    { "^(missing) argument #(%d+) to '(%w+)' %((.*)%)$", bad_argument },
+    { "^attempt to compare (%a+) <=? %1$", "attempt to compare two %1 values" },
+    { "^attempt to compare (%a+) <=? (%a+)$", "attempt to compare %1 with %2" },
+    { "^attempt to concatenate (%a+) with (%a+)$", operands("concatenate") },
+    { "^attempt to perform arithmetic %(%a+%) on (%a+) and (%a+)$", operands("perform arithmetic on") },
+    { "^attempt to perform arithmetic %(%a+%) on (%a+)$", "attempt to perform arithmetic on a %1 value" },
+    { "^attempt to index (%a+) with .*", "attempt to index a %1 value" },
+    { "^attempt to iterate over (a %a+ value)$", "attempt to call %1" },
+    { "^attempt to call missing method ('.*') of %a+$", "attempt to call method %1 (a nil value)" },
+    { "^attempt to modify a readonly table$", "Attempt to modify a readonly table" },
+    { "^invalid 'for' (.*) %(number expected, got %a+%)$", "'for' %1 must be a number" },
+}
+
+local function reword(failure)
+    if type(failure) ~= "string" or #failure > 400 then return failure end
+    local position, text = failure:match("^(.-:%d+: )(.*)")
+    position, text = position or "", text or failure
+    if not (text:find("^attempt to ") or text:find("^invalid ") or text:find("^missing ")) then return failure end
+    for _, wording in ipairs(wordings) do
+        local reworded, count = text:gsub(wording[1], wording[2])
+        if count > 0 then return position .. reworded end
+    end
+    return failure
+end
+
+local function resumed(ok, ...)
+    if ok then return true, ... end
+    return false, reword((...))
+end
+
+function base.coroutine.resume(...)
+    return resumed(coroutine.resume(...))
+end
+
 -- As in Redis, pcall returns the text of an error reply.
 local function unwrap(ok, ...)
     if ok then return true, ... end
@@ -85,7 +148,7 @@ local function unwrap(ok, ...)
         local text = rawget(failure, "err")
         if type(text) == "string" or type(text) == "number" then return false, text end
     end
-    return false, failure
+    return false, reword(failure)
 end
 
 function base.pcall(...)
@@ -94,7 +157,7 @@ end
 
 -- Lua 5.1 passes no arguments.
 function base.xpcall(call, handler)
-    return xpcall(call, handler)
+    return xpcall(call, function(failure) return handler(reword(failure)) end)
 end
 
 cjson.null, cjson._NAME, cjson._VERSION = internal.null(), "cjson", "2.1.0"
@@ -140,5 +203,7 @@ for_loading.register_function = internal.register_function
 local phase = {}
 
 -- The order is that of the constants in sandbox.rs.
-return internal.locate, globals_with(for_scripts), freeze(setmetatable({}, phase)), phase,
-    seal({ redis = seal(for_loading), server = for_loading, __arg = base.__arg }), globals_with(for_functions)
+return function(failure) return internal.locate(reword(failure)) end,
+    globals_with(for_scripts), freeze(setmetatable({}, phase)), phase,
+    seal({ redis = seal(for_loading), server = for_loading, __arg = base.__arg, __all = base.__all }),
+    globals_with(for_functions)

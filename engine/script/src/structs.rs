@@ -131,7 +131,8 @@ fn pack(lua: Lua<'_>) -> Result<c_int, Error> {
             b'd' => lua.number_argument(index)?.to_bits(),
             _ => match lua.number_argument(index)? {
                 negative if negative < 0.0 => number::truncate(negative) as u64,
-                number => number as u64,
+                // As in C on x86-64, a number out of range becomes 0.
+                number => u64::try_from(number as u128).unwrap_or(0),
             },
         };
         format.write_word(word, size, &mut out);

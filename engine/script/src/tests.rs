@@ -154,12 +154,12 @@ fn headers_are_checked() {
 }
 
 #[test]
-fn functions_start_from_a_fresh_library() {
+fn library_registers_its_functions() {
     let mut client = Client::new(Limits::default());
     let source = "#!lua name=lib
-        local calls, api = 0, redis
+        local step, api = 1, redis
         redis.register_function('count', function(keys, args)
-            calls = calls + 1
+            local calls = step
             redis.log(redis.LOG_NOTICE, 'call', calls)
             return {calls, keys[1], args[1]}
         end)
@@ -175,6 +175,53 @@ fn functions_start_from_a_fresh_library() {
     assert_eq!(client.server.log[1], (2, b"call 1".to_vec()));
     assert!(client.reply(source, Some("late")).ends_with("LOAD command script: late, on @user_function:9."));
     assert_eq!(client.reply(source, Some("other")), "-ERR Function not found");
+}
+
+#[test]
+fn functions_cannot_change_their_library() {
+    let mut client = Client::new(Limits::default());
+    let mut call = |body: &str| {
+        let source = format!(
+            "#!lua name=lib
+            local calls, unset, nan, t = 0, nil, 0/0, {{1, a = 'x', inner = {{}}, api = redis}}
+            t.t = t
+            local function count() calls = calls + 1 return calls end
+            function t.method() unset = true end
+            redis.register_function('f', function() {body} end)"
+        );
+        client.run(&source, Some("f"))
+    };
+    for body in [
+        "calls = calls + 1 return calls",
+        "return count()",
+        "t.method()",
+        "count() error('late')",
+        "pcall(coroutine.wrap(count))",
+        "count = nil",
+        "t.a = 'y'",
+        "t.a, t.b = nil, 'x'",
+        "table.remove(t)",
+        "table.insert(t.inner, 1)",
+        "rawset(t, 'inner', {})",
+        "setmetatable(t.inner, {})",
+    ] {
+        assert_eq!(call(body), Err(Stop::State), "{body}");
+    }
+    for body in [
+        "return nan ~= nan and t.t[1]",
+        "local own = calls local function add() own = own + 1 end add() return own",
+        "local result = count() calls = 0 return result",
+        "for i = 1, 99 do t[-i] = i end for i = 1, 99 do t[-i] = nil end return 1",
+    ] {
+        assert_eq!(call(body), Ok(Value::Integer(1)), "{body}");
+    }
+}
+
+#[test]
+fn additions_of_luau_are_accepted() {
+    let script = "local n = 0 for i = 1, 3 do if i == 2 then continue end n += 0b1 end
+        local t = {x = if n == 2 then 1 else 0, y = tostring(n), z = tostring(`{n}'`)} return {t.x, t.y, t.z}";
+    assert_eq!(Client::new(Limits::default()).eval(script), "*3 :1 $1 2 $2 2\\'");
 }
 
 #[test]

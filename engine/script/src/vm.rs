@@ -102,7 +102,7 @@ impl Vm {
         });
         let shared = Rc::<Shared>::default();
         let data = Rc::as_ptr(&shared).cast_mut().cast();
-        // SAFETY: `shared` outlives the state. Opening a library only allocates.
+        // SAFETY: `shared` outlives the state. Opening a library only allocates. The bytes of a string are on the heap.
         unsafe {
             let state = ffi::lua_newstate(allocate, data);
             let callbacks = ffi::lua_callbacks(state);
@@ -118,6 +118,13 @@ impl Vm {
             ] {
                 ffi::lua_pushcfunction(state, open);
                 ffi::lua_call(state, 0, 0);
+            }
+            // Lua 5.1 ignores these metamethods of tables. Luau finds them by the address of their names, which it never
+            // frees. After a name is overwritten, the same text in a script is another string.
+            for name in [c"__len", c"__iter"] {
+                ffi::lua_pushstring_(state, name.as_ptr());
+                ffi::lua_tostring(state, -1).cast_mut().write_bytes(0xff, name.count_bytes());
+                ffi::lua_pop(state, 1);
             }
             Vm { state, shared }
         }

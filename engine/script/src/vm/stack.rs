@@ -200,6 +200,31 @@ impl<'a> Lua<'a> {
         self.get(-1)
     }
 
+    /// Replaces the key on top with its value in a table.
+    pub(crate) fn look_up(self, table: c_int) {
+        api!(self.lua_rawget(table));
+    }
+
+    /// Pushes the metatable of a value, or returns false.
+    pub(crate) fn push_metatable(self, index: c_int) -> bool {
+        api!(self.lua_getmetatable(index)) != 0
+    }
+
+    /// Pushes an upvalue of a function, counted from 1. Returns false after the last, and for other values.
+    pub(crate) fn push_upvalue(self, function: c_int, number: c_int) -> bool {
+        !api!(self.lua_getupvalue(function, number)).is_null()
+    }
+
+    /// Compares two values without asking their metatables.
+    pub(crate) fn is_equal(self, one: c_int, other: c_int) -> bool {
+        api!(self.lua_rawequal(one, other)) != 0
+    }
+
+    /// Returns the identity of a table or function.
+    pub(crate) fn address(self, index: c_int) -> usize {
+        api!(self.lua_topointer(index)).addr()
+    }
+
     /// Pushes the next key and value of a table, or returns false at its end. The cursor starts at 0.
     pub(crate) fn push_next(self, table: c_int, cursor: &mut c_int) -> bool {
         *cursor = api!(self.lua_rawiter(table, *cursor));
