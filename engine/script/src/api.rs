@@ -80,7 +80,7 @@ fn arguments(lua: Lua<'_>) -> Result<Vec<Bytes>, Error> {
     for index in 1..=lua.top() {
         let bytes = match lua.get(index) {
             Item::String(bytes) => bytes,
-            Item::Number(number) => number::format(number, 17, &mut digits),
+            Item::Number(number) => number::format_argument(number, &mut digits),
             _ => return Err(failure(lua, "Lua redis lib command arguments must be strings or integers")),
         };
         total_bytes += bytes.len() + size_of::<Bytes>();

@@ -23,6 +23,30 @@ pub(crate) fn format(number: f64, precision: u8, digits: &mut Digits) -> &[u8] {
     &digits[..length]
 }
 
+/// Formats an argument of a command as Redis does since 7.2: with the fewest digits that give the same number again.
+pub(crate) fn format_argument(number: f64, digits: &mut Digits) -> &[u8] {
+    if !number.is_finite() {
+        return format(number, 17, digits);
+    }
+    let (integer, mut rest) = (number as i64, &mut digits[..]);
+    let written = if integer as f64 == number && integer.unsigned_abs() <= 1 << 62 {
+        write!(rest, "{integer}")
+    } else {
+        let scientific = format!("{number:e}");
+        let (mantissa, exponent) = scientific.split_once('e').expect("the format has an exponent");
+        let exponent: i32 = exponent.parse().expect("an exponent is a number");
+        // The power of ten of the last digit.
+        let scale = exponent + 1 - mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
+        match (-6..8).contains(&scale) || exponent.abs() < 4 {
+            true => write!(rest, "{number}"),
+            false => write!(rest, "{mantissa}e{exponent:+}"),
+        }
+    };
+    written.expect("17 digits and 7 zeros fit");
+    let length = size_of::<Digits>() - rest.len();
+    &digits[..length]
+}
+
 /// Parses the number at the start of a text as `strtod` does. Returns it with its length, which is 0 on failure.
 pub(crate) fn parse(text: &[u8]) -> (f64, usize) {
     let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || b"+-.".contains(byte);
