@@ -223,10 +223,14 @@ fn bitop(context: &mut Context<'_>) -> Outcome {
     if name == b"not" && context.args.len() != 4 {
         return Err(complaint("ERR BITOP NOT must be called with a single source key."));
     }
-    let mut result: Vec<u8> = Vec::new();
+    let (mut result, held) = (Vec::<u8>::new(), context.held());
     for (at, key) in context.args[3..].iter().enumerate() {
         let data = match Text::to_work_through(context, key)? {
-            Some(Text::Paged(_)) => return sparse_bitop(context, name),
+            Some(Text::Paged(_)) => {
+                drop(result);
+                release_sources(context, held)?;
+                return sparse_bitop(context, name);
+            }
             Some(Text::Whole(data)) => data,
             None => Bytes::new(),
         };
@@ -237,6 +241,7 @@ fn bitop(context: &mut Context<'_>) -> Outcome {
             b"or" => combine(&mut result, &data, |byte, other| byte | other),
             _ => combine(&mut result, &data, |byte, other| byte ^ other),
         }
+        release_sources(context, held + result.len())?;
     }
     let (destination, length) = (&context.args[2], result.len());
     if result.is_empty() {
@@ -252,7 +257,7 @@ fn bitop(context: &mut Context<'_>) -> Outcome {
 
 /// BITOP with a paged source.
 fn sparse_bitop(context: &mut Context<'_>, name: &[u8]) -> Outcome {
-    let mut result = Sparse::default();
+    let (mut result, held) = (Sparse::default(), context.held());
     for (at, key) in context.args[3..].iter().enumerate() {
         let mut text = Text::to_work_through(context, key)?.unwrap_or(Text::Whole(Bytes::new()));
         let source = Sparse::of(context, &mut text)?;
@@ -262,12 +267,18 @@ fn sparse_bitop(context: &mut Context<'_>, name: &[u8]) -> Outcome {
             b"or" => result.combine(source, |byte, other| byte | other),
             _ => result.combine(source, |byte, other| byte ^ other),
         }
+        release_sources(context, held + result.bytes())?;
     }
     if name == b"not" {
         result.invert(context)?;
     }
     let length = result.len;
     result.save(context, &context.args[2]).map(|()| count(length))
+}
+
+/// Counts only this much memory, because BITOP is done with the sources that it has read.
+fn release_sources(context: &mut Context<'_>, held: usize) -> Result<(), Halt> {
+    if context.keyspace.level().releases_bitop_sources() { context.set_held(held) } else { Ok(()) }
 }
 
 /// Missing bytes of the shorter value count as zeros; the result is as long as the longer value.

@@ -365,6 +365,11 @@ impl Sparse {
         Ok(sparse)
     }
 
+    /// Returns its memory.
+    pub(crate) fn bytes(&self) -> usize {
+        self.pages.len() * 2 * PAGE_BYTES
+    }
+
     /// Combines each byte with that of another string. Two zeros must give zero.
     pub(crate) fn combine(&mut self, mut other: Sparse, operation: fn(u8, u8) -> u8) {
         let apply = |page: &mut Page, with: Page| {

@@ -106,6 +106,12 @@ questions! {
     picks_any_random_key: 8,
     /// A database that follows a Redis server refuses the writes of other clients.
     closes_followed_databases: 9,
+    /// `BITOP` counts the memory of a source only until it has combined it with the result.
+    releases_bitop_sources: 9,
+    /// An `XREADGROUP` that finds nothing creates its consumer, or resets its idle time.
+    sees_polling_consumers: 9,
+    /// A write reports the expired value that it overwrites, even if it does not read it.
+    reports_overwritten_expiries: 9,
 }
 
 /// The controller raises the number of replicas as nodes join.

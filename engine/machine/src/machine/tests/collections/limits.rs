@@ -165,3 +165,19 @@ fn entries_carry_their_limits() {
         assert_eq!((program.value_bytes_max, program.memory_bytes_max), (value_bytes_max, memory_bytes_max));
     }
 }
+
+#[test]
+fn bitop_needs_memory_only_for_one_source_and_its_result() {
+    let (mut machine, text) = (machine(), "x".repeat(MIB / 8));
+    let mut run = |level, lines: &str| Request { level: Level(level), ..small(lines) }.replies(&mut machine);
+    run(9, &format!("SET s0 {text}"));
+    (1..31).for_each(|number| drop(run(9, &format!("COPY s0 s{number}"))));
+    let bitop = with("BITOP OR all", 31 * 17, |number| format!("s{}", number % 31)) + "; GET all";
+    let expected = [Value::Integer(128 << 10), Value::bulk(text.clone())];
+    assert!(is_error(&run(8, &bitop)[0], "EXECABORT"));
+    assert!(run(9, &bitop) == expected);
+    for paged in [30..31, 0..30] {
+        paged.for_each(|number| drop(run(9, &format!("SETBIT s{number} 1 1"))));
+        assert!(run(9, &bitop) == expected);
+    }
+}
