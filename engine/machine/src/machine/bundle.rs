@@ -43,6 +43,7 @@ impl Machine {
                 std::mem::swap(&mut put.checksum, &mut before);
             }
             let outcome = self.admit_put(index, version, &put).unwrap_or_else(|| {
+                self.report_overwritten(overlay, put.key.as_bytes());
                 self.report.changes.add_put(put.key.as_bytes(), put.record);
                 let (key, value) = (put.key.as_bytes(), put.record.as_bytes());
                 self.expiries.note(key, put.record.expiry_ms(), self.clock.ms);

@@ -27,6 +27,8 @@
 //!   Values written before due records existed are exempt.
 //! - `next_ms` is the lowest due time in the engine and in `pending`.
 
+mod near;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -43,6 +45,7 @@ use super::{ApplyError, MachineEntry, puts_in};
 use crate::cluster::level::Level;
 use crate::store::{Need, ScanPage, StorageEngine, StoreError, Write};
 use crate::width::u64_of;
+use near::Near;
 
 /// Limit on the due records of one sweep; two per write before a large entry. Each may cost a disk read on the apply thread.
 const SWEPT_MAX: usize = 128;
@@ -76,6 +79,7 @@ pub(super) struct Expiries {
     keys: Vec<u8>,
     /// See [`Self::excess`]; `None` if the last sweep has left nothing. Not part of the state.
     excess: Option<u64>,
+    near: Near,
 }
 
 /// A key that a sweep has found.
@@ -122,7 +126,8 @@ impl Expiries {
         // A truncated record lacks the last zeros of its time, and sorts before the whole prefix.
         let mut lowest = prefix(next_ms).to_vec();
         while lowest.pop_if(|byte| *byte == 0).is_some() {}
-        Self { next_ms, lowest, level: Level(0), pending: Vec::new(), keys: Vec::new(), excess: None }
+        let near = Near::starting_at(next_ms);
+        Self { next_ms, lowest, level: Level(0), pending: Vec::new(), keys: Vec::new(), excess: None, near }
     }
 
     /// The next due time; `u64::MAX` for never.
@@ -168,6 +173,7 @@ impl Expiries {
         if expiry_ms == 0 {
             return;
         }
+        self.near.note_expiry(expiry_ms);
         match step_bits(expiry_ms, clock_ms) {
             bits @ EARLY_BITS_MIN.. if self.level.has_early_due_records() => {
                 self.add(key, expiry_ms >> bits << bits, Some(bits | flag))
@@ -180,6 +186,7 @@ impl Expiries {
     pub(super) fn add(&mut self, key: &[u8], due_ms: u64, bits: Option<u8>) {
         let start = self.keys.len();
         self.next_ms = self.next_ms.min(due_ms);
+        self.near.note_record(key, due_ms);
         self.keys.extend_from_slice(&prefix(due_ms));
         self.keys.extend_from_slice(key);
         let record = &self.keys[start..];
@@ -298,8 +305,14 @@ impl Expiries {
             Some((last, _)) if page.more => (due_of(last), last.to_vec()),
             _ => (first_due(engine, &end)?, end.to_vec()),
         };
-        exact.into_iter().for_each(|(key, expiry_ms, bits)| self.add(&key, expiry_ms, bits));
+        self.end_sweep(exact);
         Ok(keys)
+    }
+
+    /// Adds the due records that take the place of swept ones.
+    fn end_sweep(&mut self, exact: Vec<(Bytes, u64, Option<u8>)>) {
+        exact.into_iter().for_each(|(key, expiry_ms, bits)| self.add(&key, expiry_ms, bits));
+        self.near.on_sweep(self.next_ms);
     }
 }
 

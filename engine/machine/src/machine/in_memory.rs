@@ -42,7 +42,10 @@ impl Machine {
                 }
             }
         }
-        // A guard writes to a file.
-        clock_ms < due_ms && self.replay_guard.is_none() && self.engine.applies_in_memory()
+        // A put reads a value that may have expired, and a guard writes to a file.
+        clock_ms < due_ms
+            && !self.expiries.may_have_expired(clock_ms)
+            && self.replay_guard.is_none()
+            && self.engine.applies_in_memory()
     }
 }

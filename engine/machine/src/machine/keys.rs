@@ -209,7 +209,9 @@ impl<S: Source> Keys<S> {
     }
 
     /// Ends the program.
-    pub fn finish(self) -> (S, Changes) {
+    pub fn finish(mut self) -> (S, Changes) {
+        self.changes.overwritten_at_ms =
+            self.terms.level.reports_overwritten_expiries().then_some(self.terms.now_ms);
         (self.source, self.changes)
     }
 

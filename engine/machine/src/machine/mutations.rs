@@ -6,6 +6,7 @@ use raft::mutation::Mutation;
 use smallvec::SmallVec;
 
 use super::command::{Command, Expected, LOST, Op, Record, StoredKey};
+use super::expiry::is_emptied;
 use super::overlay::Overlay;
 use super::redis::Kind;
 use super::whole;
@@ -32,6 +33,7 @@ impl Machine {
         for (at, op) in ops.enumerate() {
             let outcome = match op {
                 Op::Put { key, record } => {
+                    self.report_overwritten(overlay, key.as_bytes());
                     self.put(overlay, key, record);
                     MutationOutcome::Put { version: self.version_at(index) }
                 }
@@ -65,6 +67,29 @@ impl Machine {
         overlay.push(Write::Put { key: key.as_bytes(), value: record.as_bytes() });
     }
 
+    /// Reports the expiry of the value that a put is about to overwrite, if it has expired.
+    #[inline]
+    pub(super) fn report_overwritten(&mut self, overlay: &mut Overlay<'_>, key: &[u8]) {
+        if self.expiries.may_have_expired(self.clock.ms) && self.expiries.level.reports_overwritten_expiries()
+        {
+            self.report_if_expired(overlay, key, self.clock.ms);
+        }
+    }
+
+    /// Reports the expiry of a value, if it has expired at `now_ms`. A damaged value can be overwritten too, and has no report.
+    pub(super) fn report_if_expired(&mut self, overlay: &mut Overlay<'_>, key: &[u8], now_ms: u64) {
+        if !self.expiries.may_be_expired(self.engine.as_ref(), key, self.clock.ms) {
+            return;
+        }
+        let Ok(Some(header)) = self.current(overlay, key, false) else { return };
+        let Some(record) = header.record(0).ok().filter(|record| !record.is_visible(now_ms)) else { return };
+        let head = (record.redis_kind() == Kind::Hash)
+            .then(|| overlay.get(self.engine.as_ref(), key).ok()?)
+            .flatten();
+        let is_emptied = head.is_some_and(|head| Record::parse(&head).is_ok_and(|it| is_emptied(it, &head)));
+        self.report.changes.add_expiry(key, is_emptied);
+    }
+
     /// Removes a key. Finding out whether the key existed costs a read, so that is done only if the outcome
     /// is `wanted` or removals are recorded.
     fn delete<'a>(
@@ -81,7 +106,7 @@ impl Machine {
             self.report.changes.add_removal(key.as_bytes(), true);
             return Ok(MutationOutcome::Deleted { existed: false });
         }
-        let existed = match self.current(overlay, key, false) {
+        let existed = match self.current(overlay, key.as_bytes(), false) {
             Err(StoreError::Corrupt { .. }) if self.gives_up => {
                 let version = self.version_at(index);
                 self.removals.note(self.engine.as_ref(), overlay, arena, key.as_bytes(), version)?;
@@ -111,7 +136,7 @@ impl Machine {
         expected: Expected<'a>,
         new: Option<Record<'a>>,
     ) -> Result<MutationOutcome, ApplyError> {
-        let current = self.current(overlay, key, matches!(expected, Expected::Value(_)))?;
+        let current = self.current(overlay, key.as_bytes(), matches!(expected, Expected::Value(_)))?;
         let record = current.as_ref().map(|current| current.record(index)).transpose()?;
         let visible = record.filter(|record| record.is_visible(self.clock.ms));
         let holds = match (expected, visible) {
@@ -165,18 +190,18 @@ impl Machine {
     fn current<'a>(
         &self,
         overlay: &mut Overlay<'a>,
-        key: StoredKey<'a>,
+        key: &[u8],
         is_whole: bool,
     ) -> Result<Option<Current<'a>>, StoreError> {
-        if let Some(held) = overlay.find_held(key.as_bytes()) {
+        if let Some(held) = overlay.find_held(key) {
             return Ok(held.map(Current::Stored));
         }
-        match overlay.find(key.as_bytes()) {
+        match overlay.find(key) {
             Some(Write::Put { value, .. }) => return Ok(Some(Current::Batch(value))),
             Some(Write::Delete { .. } | Write::DeleteRange { .. }) => return Ok(None),
             None => {}
         }
-        let (engine, key, fetched) = (self.engine.as_ref(), key.as_bytes(), &mut overlay.fetched);
+        let (engine, fetched) = (self.engine.as_ref(), &mut overlay.fetched);
         let stored = if is_whole { fetched.get(engine, key)? } else { fetched.header(engine, key)?.0 };
         Ok(stored.map(Current::Stored))
     }

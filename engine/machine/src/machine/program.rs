@@ -256,6 +256,11 @@ impl Machine {
         index: u64,
         changes: Changes,
     ) -> Result<(), StoreError> {
+        if self.expiries.may_have_expired(self.clock.ms)
+            && let Some(now_ms) = changes.overwritten_at_ms
+        {
+            changes.not_found_expired().for_each(|key| self.report_if_expired(overlay, key, now_ms));
+        }
         changes.report(&mut self.report.changes);
         let Changes { keys, rows, messages, mut garbage, .. } = changes;
         overlay.begin_command();

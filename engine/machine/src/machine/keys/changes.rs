@@ -46,6 +46,8 @@ pub struct Changes {
     pub(in crate::machine) steps: Vec<(Key, Effect)>,
     /// Likewise, the keys whose stored values were found expired; with true for a hash that has ended with its last field.
     pub(super) expired: BTreeMap<Key, bool>,
+    /// The time of the program, if it must also report the expired values that it has overwritten without reading them.
+    pub(in crate::machine) overwritten_at_ms: Option<u64>,
     /// Bodies whose head was deleted or replaced. Another key may own them now.
     pub(in crate::machine) garbage: Vec<BodyId>,
     /// The memory of the heads, rows and messages.

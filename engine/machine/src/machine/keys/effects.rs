@@ -65,6 +65,11 @@ impl Changes {
         replaced.map(|(key, is_emptied)| (&key[..], *is_emptied))
     }
 
+    /// Returns the other changed keys.
+    pub(in crate::machine) fn not_found_expired(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.keys().filter(|key| !self.expired.contains_key(*key)).map(|key| &key[..])
+    }
+
     /// Adds the effects and the notifications to a list.
     pub(in crate::machine) fn report(&self, list: &mut ChangeList) {
         self.replaced_expired().for_each(|(key, is_emptied)| list.add_expiry(key, is_emptied));

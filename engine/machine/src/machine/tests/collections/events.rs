@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::machine::changes::{Effect, changes_in};
-use crate::machine::command::{StoredKey, encode_mutations};
+use crate::machine::command::{NewPut, StoredKey, encode_bundle, encode_mutations};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -187,5 +187,79 @@ fn fields_and_their_key_expire_in_time_if_their_due_records_coincide() {
             let expected = [format!("{field_ms} hexpired h"), format!("{key_ms} expired h")];
             assert_eq!(expire_all(&mut machine), expected[usize::from(key_ms <= field_ms)..], "{levels:?}");
         }
+    }
+}
+
+#[test]
+fn write_reports_the_expired_value_that_it_overwrites_unread() {
+    for (state, lines, notifications) in [
+        ("SET k 1 PX 7000", "SET k 2", "expired k, set k"),
+        ("SET k 1 PX 7001", "SET k 2", "set k"),
+        ("SET k 1 PX 7000", "SET k 2; GET k; SET k 3", "expired k, set k, set k"),
+        ("SET k 1 PX 7000", "GET k; SET k 2", "expired k, set k"),
+        ("SET k 1 PX 7000", "MSET a 1 k 2", "expired k, set a, set k"),
+        ("SET k 1 PX 7000", "DEL k; SET k 2", "expired k, set k"),
+        ("SET k 1 PX 7000; SET a 1", "RENAME a k", "expired k, rename_from a, rename_to k"),
+        ("SET k 1 PX 7000; SET a 1", "COPY a k REPLACE", "expired k, copy_to k"),
+        ("SET k 1 PX 7000; SET a 1", "BITOP NOT k a", "expired k, set k"),
+        ("SET k 1 PX 7000; SADD a 1", "SUNIONSTORE k a", "expired k, sunionstore k"),
+        ("SADD k a; PEXPIRE k 7000", "SET k 2", "expired k, set k"),
+        ("HSETEX k PX 7000 FIELDS 1 f 1", "SET k 2", "hexpired k, del k, set k"),
+    ] {
+        for restarts in [false, true] {
+            let mut machine = machine();
+            write(&mut machine, 1, state);
+            if restarts {
+                machine = Machine::open(machine.engine().clone(), founders()).unwrap();
+            }
+            assert_eq!(report_of(&mut machine, Level(9), 7001, lines)[1], notifications, "{state}; {lines}");
+            assert_eq!(expire_all(&mut machine), [""; 0], "{state}; {lines}");
+        }
+    }
+    let mut earlier = machine();
+    write(&mut earlier, 1, "SET k 1 PX 7000");
+    assert_eq!(report_of(&mut earlier, Level(8), 7001, "SET k 2")[1], "set k");
+}
+
+#[test]
+fn each_expiry_is_reported_once_whatever_replaces_the_value() {
+    // The larger number does not fit into the filter.
+    for count in [300, 9000] {
+        let (mut machine, keys) = (machine(), Vec::from_iter((0..count).map(|number| format!("k{number}"))));
+        let mut expired = Vec::new();
+        let mut apply = |time_ms: u64, keys: &[String], expiry_ms: u64, kind: usize| {
+            let puts = keys.iter().map(|key| NewPut {
+                session: None,
+                place: PLACE,
+                key: key.as_bytes(),
+                value: b"v",
+                expiry_ms,
+            });
+            let mutations = keys.iter().map(|key| match kind {
+                1 => put_until(key, "v", expiry_ms),
+                2 => delete(key),
+                _ => swap(key, Expected::Absent, Some("v")),
+            });
+            let index = machine.applied().index + 1;
+            let entries = [normal(
+                index,
+                match kind {
+                    0 => encode_bundle(time_ms, index, Level(9), false, &Vec::from_iter(puts)).0,
+                    _ => encode_mutations(time_ms, index, Level(9), false, None, &Vec::from_iter(mutations)),
+                },
+            )];
+            assert!(time_ms < 7001 || !machine.applies_in_memory(&entries));
+            machine.apply(&entries).unwrap();
+            let changes = machine.take_report().changes.bytes;
+            let found = changes_in(&changes).filter(|it| it.effect() == Effect::Expired);
+            expired.extend(
+                found.map(|it| StoredKey::parse(it.key()).unwrap().user_key().escape_ascii().to_string()),
+            );
+        };
+        keys.chunks(100).for_each(|keys| apply(1, keys, 7001, 0));
+        keys.chunks(30).enumerate().for_each(|(at, keys)| apply(7001 + at as u64, keys, 0, at % 4));
+        assert_eq!(expire_all(&mut machine), [""; 0]);
+        expired.sort_by_key(|key| key[1..].parse::<u32>().unwrap());
+        assert_eq!(expired, keys);
     }
 }
