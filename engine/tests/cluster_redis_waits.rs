@@ -163,6 +163,37 @@ fn wait_that_times_out_shows_that_its_consumer_lives() {
 }
 
 #[test]
+fn read_that_finds_nothing_shows_that_its_consumer_lives() {
+    let cluster = Cluster::start(Settings { nodes: 1, ..settings() });
+    for address in [cluster.node(1).resp, cluster.node(1).resp_one_shard] {
+        let [mut client, mut worker] = [(); 2].map(|()| Redis::connect(address));
+        client.ask_all(&["XGROUP CREATE s g $ MKSTREAM", "XGROUP CREATE s h $"]);
+        let seen = |client: &mut Redis| ask(client, "XINFO STREAM s FULL");
+        let poll = "XREADGROUP GROUP g a STREAMS s >";
+        for lines in [&[poll][..], &["MULTI", poll, "EXEC"]] {
+            let before = seen(&mut client);
+            until("a later time", SOON, || {
+                client.ask_all(lines);
+                (seen(&mut client) != before).then_some(()).ok_or_else(String::new)
+            });
+        }
+        assert!(ask(&mut client, "XINFO CONSUMERS s g").contains("name a pending 0"));
+
+        // A wait without a timeout counts from its start, also after a long job.
+        let wait = "XREADGROUP GROUP h b BLOCK 0 STREAMS s >";
+        for id in 1..=2 {
+            let before = seen(&mut client);
+            worker.send(&[wait]);
+            wait_for(&mut client, "INFO clients", "blocked_clients:1\r");
+            assert_ne!(seen(&mut client), before);
+            client.ask(&format!("XADD s {id} f v"));
+            assert_eq!(read(&mut worker), format!("s {id}-0 f v"));
+            std::thread::sleep(Duration::from_millis(1100));
+        }
+    }
+}
+
+#[test]
 fn workers_and_subscribers_outlive_a_leader_and_a_split() {
     const JOBS: usize = 60;
     let mut cluster = Cluster::start(settings());

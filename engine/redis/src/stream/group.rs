@@ -309,6 +309,17 @@ impl Group {
         Ok(Consumer { name: detached(key), seen_ms })
     }
 
+    /// Returns when a consumer was last seen, if it exists.
+    pub(super) fn seen_ms(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        name: &[u8],
+    ) -> Result<Option<i64>, Halt> {
+        let found = self.trees[CONSUMERS].get(context, body, name)?;
+        found.map(|mut value| value.try_get_i64().map_err(|_| damaged(context, "a consumer"))).transpose()
+    }
+
     /// Creates a consumer, or records when it was last seen.
     pub(super) fn see(
         &mut self,

@@ -1,6 +1,6 @@
 //! XREAD and XREADGROUP. They never wait here: the front end repeats them when a key has changed.
 //!
-//! An XREADGROUP that finds no new entry writes nothing, so it does not wake the other waiting consumers.
+//! An XREADGROUP that finds no new entry writes only once per second and consumer, to show that the consumer lives.
 //!
 //! If the keyspace limits memory, both return only the first entries of a long backlog, as if they had a lower COUNT. A
 //! consumer could otherwise never go on.
@@ -158,6 +158,9 @@ impl Room {
     }
 }
 
+/// A read that finds nothing resets only an idle time of at least this length, because each reset is a write.
+const SEEN_PAUSE_MS: i64 = 1000;
+
 /// A key of the command. A key that is named twice is opened once.
 struct Source {
     stream: Option<Stream>,
@@ -200,11 +203,17 @@ impl Source {
             None => after,
         };
         let ranks = limited(stream.rank_after(context, after)?..stream.len(), request.count, false);
-        if ranks.is_empty() {
-            return Ok(None);
-        }
-        let entries = room.entries(context, stream, ranks)?;
+        let entries = if ranks.is_empty() { Vec::new() } else { room.entries(context, stream, ranks)? };
         if entries.is_empty() {
+            if let Some((group, consumer)) =
+                reader.filter(|_| context.keyspace.level().sees_polling_consumers())
+            {
+                let (time_ms, seen_ms) = (context.now_ms(), group.seen_ms(context, stream.body(), consumer)?);
+                if seen_ms.is_none_or(|seen_ms| time_ms.saturating_sub(seen_ms) >= SEEN_PAUSE_MS) {
+                    self.is_changed = true;
+                    group.see(context, stream.body(), consumer, time_ms)?;
+                }
+            }
             return Ok(None);
         }
         let reply = entries_reply(context, &entries, &mut room.budget)?;

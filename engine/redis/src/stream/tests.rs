@@ -55,8 +55,9 @@ fn pending_entries_move_between_consumers() {
 }
 
 #[test]
-fn read_without_new_entries_writes_nothing() {
+fn read_without_new_entries_writes_nothing_below_level_9() {
     let mut memory = filled(1);
+    memory.level = feature_level::Level(8);
     memory.line("XGROUP CREATE s g $");
     let version = memory.line("RINGKV.VERSION s");
     check(
@@ -64,6 +65,20 @@ fn read_without_new_entries_writes_nothing() {
         "XREADGROUP GROUP g a STREAMS s > => *-1\nRINGKV.LASTID s => 1-0\nRINGKV.LASTID none => 0-0",
     );
     assert_eq!(memory.line("RINGKV.VERSION s"), version);
+}
+
+#[test]
+fn read_without_new_entries_shows_its_consumer_once_per_second() {
+    let (mut memory, read) = (filled(1), "XREADGROUP GROUP g a STREAMS s >");
+    memory.line("XGROUP CREATE s g $");
+    for (passed_ms, idle_ms) in [(0, 0), (999, 999), (1, 0), (5000, 0)] {
+        memory.now_ms += passed_ms;
+        let version = memory.line("RINGKV.VERSION s");
+        assert_eq!(memory.line(read), Value::NullArray);
+        assert_eq!(memory.line("RINGKV.VERSION s") == version, idle_ms > 0);
+        let Value::Array(consumers) = memory.line("XINFO CONSUMERS s g") else { panic!("a list") };
+        assert!(matches!(&consumers[..], [Value::Map(fields)] if fields[2].1 == Value::Integer(idle_ms)));
+    }
 }
 
 #[test]

@@ -30,7 +30,7 @@ impl Session {
     }
 
     /// Returns the write that creates the consumer of an `XREADGROUP`, or resets its idle time; `None` for other commands. A read
-    /// of new entries does that only if it finds one, but a read of pending entries always does.
+    /// of new entries does that only once per second unless it finds one, but a read of pending entries always does.
     pub(super) fn sign_of_life(&self, block: &Block) -> Option<Program> {
         let mut args = (block.spec.name == "xreadgroup").then(|| block.args.clone())?;
         let first_id = args.len() - block.keys().len();

@@ -12,7 +12,7 @@ use net::resp::{Value, Version};
 use net::slot::slot_of;
 
 use super::{Connection, Phase, RedisServer, Work, wall_us};
-use crate::blocking::{Block, Interruption, Spread, Waiter};
+use crate::blocking::{Block, Habit, Interruption, Spread, Waiter};
 use crate::driver::client_memory::Reserving;
 use crate::frontends::redis::Touches;
 use crate::frontends::redis::action::Slots;
@@ -30,8 +30,16 @@ const NO_MEMORY: &str = "TRYAGAIN the blocking commands of this node use all the
 /// A consumer that repeats a shorter wait resets its idle time only this often, because each reset is a write.
 const SEEN_PAUSE: Duration = Duration::from_secs(1);
 
-/// The start of the last `XREADGROUP` that resets its consumer's idle time, and the program for that.
-pub(super) type Seen = Box<(Instant, Program)>;
+/// What a connection remembers of its waits with `XREADGROUP`.
+pub(super) type Seen = Box<Waits>;
+
+#[derive(Default)]
+pub(super) struct Waits {
+    /// The start of the last one whose timeout resets its consumer's idle time, and the program for that.
+    reset: Option<(Instant, Program)>,
+    /// The end of the last one.
+    ended: Option<Instant>,
+}
 
 /// The task of a blocking command. Dropping this tells it that the client is gone.
 pub(super) struct Running {
@@ -79,7 +87,12 @@ impl Connection {
         let task = if block.is_spread {
             glommio::spawn_local(blocked.run_spread(Spread::new(block, wall_us(), &shard_of)))
         } else {
-            glommio::spawn_local(blocked.run(Waiter::new(block, self.habit, wall_us())))
+            // Without a habit, the wait begins with the command itself, which resets its consumer's idle time.
+            let ended = self.last_seen.as_ref().and_then(|it| it.ended);
+            let has_paused =
+                block.spec.name == "xreadgroup" && ended.is_none_or(|it| it.elapsed() >= SEEN_PAUSE);
+            let habit = if has_paused { Habit::default() } else { self.habit };
+            glommio::spawn_local(blocked.run(Waiter::new(block, habit, wall_us())))
         };
         self.blocking = Some(Running { task: task.detach(), interruptions: sender });
         None
@@ -88,14 +101,16 @@ impl Connection {
     /// Returns the write that must follow the timeout of a command, if one is due by then.
     fn sign_of_life(&mut self, block: &Block) -> Option<Program> {
         let (timeout, program) = (block.timeout?, self.session.sign_of_life(block)?);
-        let is_recent =
-            |seen: &Seen| seen.0.elapsed().saturating_add(timeout) < SEEN_PAUSE && seen.1 == program;
-        if self.last_seen.as_ref().is_some_and(is_recent) {
+        let reset = &mut self.last_seen.get_or_insert_default().reset;
+        if reset
+            .as_ref()
+            .is_some_and(|(at, last)| at.elapsed().saturating_add(timeout) < SEEN_PAUSE && *last == program)
+        {
             return None;
         }
         // Nothing accounts for the memory of a long one.
         let is_short = program.payload_bytes() <= UNRESERVED_BYTES_MAX / 8;
-        self.last_seen = is_short.then(|| Box::new((Instant::now(), program.clone())));
+        *reset = is_short.then(|| (Instant::now(), program.clone()));
         Some(program)
     }
 
@@ -110,6 +125,9 @@ impl Connection {
             return Poll::Ready(());
         };
         self.habit = waiter.habit();
+        if waiter.block().spec.name == "xreadgroup" {
+            self.last_seen.get_or_insert_default().ended = Some(Instant::now());
+        }
         // The client has asked for the wait, which must not look like a slow node.
         if waiter.has_blocked() {
             entry.begun_us = self.server.now_us();
