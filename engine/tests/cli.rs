@@ -303,7 +303,7 @@ fn version_names_the_commit() {
 
 #[test]
 fn a_port_of_another_protocol_gets_advice() {
-    // Like a Redis port, this one accepts connections and does not answer the greeting.
+    // Like the port of a Redis server, this one accepts connections and does not answer the greeting.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = silent.local_addr().expect("it is bound").to_string();
     for command in ["status", "load"] {

@@ -401,3 +401,25 @@ fn doctor_refuses_the_data_of_another_cluster() {
     let (code, text) = doctor();
     assert!(code == Some(1) && text.contains("was created with cluster.id = tested"), "{text}");
 }
+
+#[test]
+fn another_port_of_a_node_fails_at_once() {
+    let cluster = Cluster::start(Settings { nodes: 1, one_shard: true, ..Settings::default() });
+    let node = cluster.node(1);
+    let of_redis = format!("this is a Redis port; use the port {}", node.binary.port());
+    let ports = [node.resp_one_shard, node.resp, node.resp_cluster].map(|it| (it, &of_redis[..]));
+    for (address, advice) in
+        ports.into_iter().chain([(node.http, "HTTP port"), (node.peer, "`listen.binary`")])
+    {
+        for line in ["get k", "status"] {
+            let begun = std::time::Instant::now();
+            let said = cluster.run(3, &format!("{line} --timeout 60 --endpoints {address}"));
+            assert!(
+                said.error.contains(advice) && begun.elapsed() < Duration::from_secs(30),
+                "{}",
+                said.error
+            );
+        }
+    }
+    assert_eq!(cluster.run(0, &format!("set k v --endpoints {},{}", node.resp, node.binary)).error, "");
+}

@@ -32,7 +32,11 @@ pub const HEADER_BYTES: usize = 32;
 /// Version of the frame layout.
 pub const FRAME_VERSION: u8 = 1;
 
+/// The code of the error with which a Redis port answers a frame. The number of the node's binary port follows.
+pub const WRONG_PORT: &str = "WRONGPORT";
+
 const MAGIC: [u8; 2] = *b"RK";
+const _: () = assert!(matches!(*crate::resp::FRAME_START, [b'R', b'K', FRAME_VERSION]));
 /// Number of bytes that the header checksum covers.
 const HEADER_CHECKED_BYTES: usize = 28;
 const _: () = assert!(HEADER_CHECKED_BYTES + 4 == HEADER_BYTES);
@@ -89,6 +93,12 @@ pub enum FrameError {
     NotAFrame {
         /// The first two bytes.
         found: [u8; 2],
+    },
+    /// The peer is a Redis port of a node, and has answered with [`WRONG_PORT`]. Close.
+    #[error("this is a Redis port; use the port {binary_port} of this node")]
+    RedisPort {
+        /// The node's port for this protocol.
+        binary_port: u16,
     },
     /// The peer uses another frame layout. Report it, then close.
     #[error("frame version {found} is not supported, only version {FRAME_VERSION}")]
@@ -290,11 +300,20 @@ struct Header {
     body_checksum: u32,
 }
 
+/// Returns the port in a Redis error that begins with [`WRONG_PORT`].
+#[cold]
+fn port_in(bytes: &[u8]) -> Option<u16> {
+    let rest = bytes.strip_prefix(b"-")?.strip_prefix(WRONG_PORT.as_bytes())?;
+    std::str::from_utf8(rest).ok()?.split_whitespace().next()?.parse().ok()
+}
+
 impl Header {
     fn parse(bytes: &[u8; HEADER_BYTES], limit: u32) -> Result<Header, FrameError> {
         let found = [bytes[0], bytes[1]];
         if found != MAGIC {
-            return Err(FrameError::NotAFrame { found });
+            return Err(port_in(bytes).map_or(FrameError::NotAFrame { found }, |binary_port| {
+                FrameError::RedisPort { binary_port }
+            }));
         }
         if bytes[2] != FRAME_VERSION {
             return Err(FrameError::BadVersion { found: bytes[2] });

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 pub use encode::{double, encode};
 pub use reply::decode_value;
-pub use request::{DecoderLimits, RequestDecoder};
+pub use request::{DecoderLimits, FRAME_START, RequestDecoder};
 
 /// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,6 +4,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::ProtocolError;
 
+/// The first bytes of a frame of RingKV's binary protocol. A frame has no end of line, so these bytes are a request of their own.
+pub const FRAME_START: &[u8; 3] = b"RK\x01";
 /// Limit on a line that holds a number, and on a request typed as a line.
 const LINE_BYTES_MAX: usize = 64 << 10;
 /// Limits for a client that has not given the password.
@@ -116,6 +118,10 @@ impl RequestDecoder {
                         if !self.read_count(buffer)? {
                             return Ok(None);
                         }
+                    }
+                    Some(_) if buffer.starts_with(FRAME_START) => {
+                        self.skip(buffer, FRAME_START.len());
+                        return Ok(Some(vec![Bytes::from_static(FRAME_START)]));
                     }
                     Some(_) => match self.read_line_of_words(buffer)? {
                         Some(words) if words.is_empty() => {}

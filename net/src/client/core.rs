@@ -96,6 +96,13 @@ pub enum Event {
         /// The reason, as text.
         why: String,
     },
+    /// Like [`Event::Closed`], if the address belongs to another protocol.
+    WrongPort {
+        /// The connection.
+        connection: ConnectionId,
+        /// The reason, as text.
+        why: String,
+    },
     /// A reply was received.
     Reply {
         /// The connection.
@@ -407,6 +414,7 @@ impl ClientCore {
             Event::Connected { connection, hello } => self.on_connected(connection, hello, now),
             Event::Closed { connection, why } => self.on_closed(connection, &why, now),
             Event::Rejected { connection, why } => self.on_rejected(connection, &why, now),
+            Event::WrongPort { connection, why } => self.on_wrong_port(connection, &why, now),
             Event::Reply { connection, reply } => self.on_reply(connection, reply, now),
             Event::Garbled { connection, id } => self.on_garbled(connection, id, now),
             Event::Unsendable { id, length, limit } => self.on_unsendable(id, length, limit, now),

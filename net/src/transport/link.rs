@@ -60,6 +60,14 @@ impl LinkError {
             LinkError::Reported(ErrorReport { code: ErrorCode::ShuttingDown, message: why }) => {
                 Event::Closed { connection, why }
             }
+            LinkError::Frame(FrameError::NotAFrame { found: [b'H', b'T'] }) => {
+                Event::WrongPort { connection, why: "this is an HTTP port".to_owned() }
+            }
+            // A port for other nodes cannot use the hello of a client.
+            LinkError::Frame(FrameError::RedisPort { .. })
+            | LinkError::Reported(ErrorReport { code: ErrorCode::BadMessage, .. }) => {
+                Event::WrongPort { connection, why: self.to_string() }
+            }
             error => Event::Closed { connection, why: error.to_string() },
         }
     }

@@ -110,22 +110,31 @@ impl ClientCore {
         }
     }
 
-    /// Ends the search for the cluster when authentication has failed at all endpoints. A single node may have an expired
-    /// certificate, or may not know a new user yet.
+    /// Handles a failed authentication. A single node may have an expired certificate, or may not know a new user yet.
     pub(super) fn on_rejected(&mut self, id: ConnectionId, why: &str, now: Nanos) {
+        let login = self.config.credentials.login.as_ref();
+        let remark = login.and_then(|login| Login::remark(&login.password));
+        let remark = remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
+        self.rule_out(id, &format!("{why}{remark}"), Refusal::Denied { why: why.to_owned() });
+        self.on_closed(id, why, now);
+    }
+
+    pub(super) fn on_wrong_port(&mut self, id: ConnectionId, why: &str, now: Nanos) {
+        self.rule_out(id, why, Refusal::Unavailable { why: why.to_owned() });
+        self.on_closed(id, why, now);
+    }
+
+    /// Notes that further attempts at an address will fail too. Ends the search for the cluster if that is so for all endpoints.
+    fn rule_out(&mut self, id: ConnectionId, why: &str, refusal: Refusal) {
         if let (None, Some(fetch), Some(connection)) = (&self.table, self.map_fetch, self.connections.get(id))
         {
             let (addresses, last) = &mut self.rejected;
             addresses.insert(connection.address.clone());
-            let login = self.config.credentials.login.as_ref();
-            let remark = login.and_then(|login| Login::remark(&login.password));
-            let remark = remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
-            *last = Some(format!("{}: {why}{remark}", connection.address));
+            *last = Some(format!("{}: {why}", connection.address));
             if self.endpoints.iter().all(|endpoint| addresses.contains(endpoint)) {
-                self.fail(fetch, ClientError::Refused(Refusal::Denied { why: why.to_owned() }));
+                self.fail(fetch, ClientError::Refused(refusal));
             }
         }
-        self.on_closed(id, why, now);
     }
 
     pub(super) fn on_deadline(&mut self, now: Nanos) {

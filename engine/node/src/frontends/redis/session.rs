@@ -243,6 +243,9 @@ impl Session {
             );
             return Action::Cut;
         }
+        if args[0] == net::resp::FRAME_START[..] {
+            return Action::Close(wrong_port(node));
+        }
         let resolved = table::resolve(&args).or_else(|error| resolve_foreign(&mut args, error));
         let known = resolved.as_ref().ok().copied().or_else(|| table::lookup(&args[0])?.leaf(&args).ok());
         let command = known.and_then(|spec| Command::named(&spec.name));
@@ -472,6 +475,16 @@ fn restorable(mut args: Vec<Bytes>) -> Vec<Bytes> {
 /// send one to this port, so the commands in its body must not be executed.
 fn is_of_a_browser(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
+}
+
+/// Returns the error for a client of the binary protocol.
+fn wrong_port(node: &dyn Node) -> Value {
+    let map = node.map();
+    let port = map.node(node.id()).and_then(|it| it.binary_addr.rsplit(':').next()).unwrap_or("unknown");
+    Value::Error(format!(
+        "{} {port} is the port of the binary protocol; this is a Redis port",
+        net::frame::WRONG_PORT
+    ))
 }
 
 pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
