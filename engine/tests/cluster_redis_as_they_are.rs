@@ -10,12 +10,14 @@ use std::time::{Duration, Instant};
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, MIB, Redis, Settings, encode_command, key_in, text_of, until};
+use crate::harness::{
+    Cluster, MIB, Redis, Settings, encode_command, key_in, noise, patient_client, text_of, until,
+};
 
 /// Settings like those of the shipped configuration.
 fn as_shipped() -> Settings {
     Settings {
-        value_bytes_max: 8 * MIB,
+        value_bytes_max: 16 * MIB,
         segment_bytes: 64 * MIB,
         inflight_bytes_max: 64 * MIB,
         connection_bytes_max: 16 * MIB,
@@ -164,6 +166,22 @@ fn large_commands_are_executed_or_the_limit_is_named() {
         }
         other => panic!("the transaction was not executed: {other:?}"),
     }
+}
+
+#[test]
+fn longest_value_passes_every_node_and_interface() {
+    let cluster = Cluster::start(Settings { one_shard: true, shards: 2, ..as_shipped() });
+    let (value, client) = (noise(1, 16 << 20), patient_client(&cluster));
+    let stored = Value::bulk(value.clone());
+    for (node, next) in [(1, 2), (2, 3), (3, 1)].map(|(one, next)| (cluster.node(one), cluster.node(next))) {
+        let key = format!("k{}", node.id);
+        for (to, from) in [(node.resp_one_shard, next.resp_one_shard), (node.resp, next.resp)] {
+            assert_eq!(ask_long(to, &[b"SET", key.as_bytes(), &value, b"EX", b"600"]), Value::OK);
+            assert!(ask_long(from, &[b"GET", key.as_bytes()]) == stored);
+        }
+    }
+    client.put("binary", value.clone()).expect("a write");
+    assert!(client.get("binary").expect("a read").expect("a value").data == value);
 }
 
 #[test]

@@ -49,10 +49,10 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The defaults: 64 KiB keys, 8 MiB values, 1024 mutations, 32 MiB frames.
+    /// The defaults: 64 KiB keys, 16 MiB values, 1024 mutations, 32 MiB frames.
     pub const DEFAULT: Limits = Limits {
         key_bytes_max: 64 * 1024,
-        value_bytes_max: 8 * 1024 * 1024,
+        value_bytes_max: 16 * 1024 * 1024,
         mutations_max: 1024,
         frame_bytes_max: 32 * 1024 * 1024,
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use net::notation;
 
 /// Largest value the command line accepts, in bytes: the largest a cluster takes by default.
-const VALUE_BYTES_MAX: u32 = 8 * 1024 * 1024;
+const VALUE_BYTES_MAX: u32 = 16 * 1024 * 1024;
 /// The same for Redis loads, some of which edit a longer string in place.
 const STRING_BYTES_MAX: u32 = 64 * 1024 * 1024;
 /// Longest measurement, and longest warm-up, in seconds.

@@ -169,6 +169,9 @@ impl Config {
         }
         config.origin.path = path.to_owned();
         config.origin.table = text.parse().map_err(syntax)?;
+        if config.origin.table.get("limits").is_none_or(|it| it.get("value_bytes_max").is_none()) {
+            config.fit_value_limit();
+        }
         // All nodes must have the same order, because it determines the preferred leaders.
         config.cluster.nodes.sort_by_key(|node| node.id);
         config.cluster.nodes.iter_mut().for_each(ClusterNode::trim);
@@ -228,6 +231,20 @@ impl Config {
         usize_of(self.cores().div_ceil(CORES_PER_STORE_THREAD))
     }
 
+    /// Lowers the limit on values until the other sizes have room for it. It keeps at least 8 MiB, for which files of earlier
+    /// releases have room.
+    pub fn fit_value_limit(&mut self) {
+        let is_valid =
+            |it: &Config| it.limits.validate().is_ok() && it.wal.segment_bytes >= it.segment_bytes_min();
+        while self.limits.value_bytes_max > 8 << 20 && !is_valid(self) {
+            self.limits.value_bytes_max -= 1 << 20;
+        }
+    }
+
+    fn segment_bytes_min(&self) -> u64 {
+        self.command_bytes_max() + (64 << 10)
+    }
+
     /// Returns the size of the largest possible log entry: a compare-and-swap with a key and two values of
     /// the maximum size, and its headers.
     pub(crate) fn command_bytes_max(&self) -> u64 {
@@ -275,7 +292,7 @@ impl Config {
                  Cluster clients would not find the node; write the address under which they reach it",
             );
         }
-        let needed = self.command_bytes_max() + (64 << 10);
+        let needed = self.segment_bytes_min();
         if self.wal.segment_bytes < needed {
             return invalid(
                 "wal.segment_bytes",

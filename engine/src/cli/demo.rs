@@ -29,11 +29,11 @@ const SHARDS: u32 = 8;
 const REPLICAS_MAX: u16 = 3;
 const MIB: u32 = 1 << 20;
 /// Disk space of an empty node. One more share must stay free, or the nodes refuse writes.
-const NODE_MIB: u64 = 180;
+const NODE_MIB: u64 = 260;
 /// The sizes that differ from the shipped configuration. A segment still has room for the largest write.
 const SIZES_MIB: [(&str, &str, u32); 7] = [
-    ("wal", "segment_bytes", 17),
-    ("wal", "retain_bytes", 68),
+    ("wal", "segment_bytes", 33),
+    ("wal", "retain_bytes", 132),
     ("wal", "cache_bytes", 32),
     ("storage", "cache_bytes", 64),
     ("storage", "write_buffer_bytes", 32),

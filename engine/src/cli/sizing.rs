@@ -377,13 +377,14 @@ fn shrunk(config: &Config, parts: u64) -> Config {
     for bytes in [&mut limits.inflight_bytes_max, &mut limits.peer_bytes_max] {
         *bytes = (*bytes / PARTS * parts).max(QUEUE_BYTES_MIN);
     }
+    limits.connections_max = usize_of(u64_of(limits.connections_max) / PARTS * parts);
+    config.fit_value_limit();
     if parts == 1 {
         // The last resort is the least valid limit. It also halves the memory of scripts.
-        limits.inflight_bytes_max = 2 * limits.value_bytes_max;
+        config.limits.inflight_bytes_max = 2 * config.limits.value_bytes_max;
         // This lets a node fit into 1 GiB.
         config.storage.cache_bytes -= config.storage.cache_bytes / 5;
     }
-    limits.connections_max = usize_of(u64_of(limits.connections_max) / PARTS * parts);
     config
 }
 
@@ -400,6 +401,7 @@ impl Sizing {
             ("storage", "write_buffer_bytes", storage.write_buffer_bytes),
             ("storage", "replay_bytes", storage.replay_bytes),
             ("storage", "background_threads", u64::from(storage.background_threads)),
+            ("limits", "value_bytes_max", limits.value_bytes_max),
             ("limits", "inflight_bytes_max", limits.inflight_bytes_max),
             ("limits", "client_bytes_max", limits.client_bytes_max),
             ("limits", "peer_bytes_max", limits.peer_bytes_max),

@@ -407,7 +407,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             key_bytes_max: 64 * KIB,
-            value_bytes_max: 8 * MIB,
+            value_bytes_max: 16 * MIB,
             inflight_bytes_max: 64 * MIB,
             connection_bytes_max: 16 * MIB,
             peer_bytes_max: 64 * MIB,

@@ -140,6 +140,27 @@ fn contradictions_are_refused_with_their_key() {
 }
 
 #[test]
+fn default_limit_on_values_fits_the_other_sizes() {
+    for (sizes, mib) in [
+        ("", 16),
+        ("[limits]\nclient_bytes_max = \"64MiB\"", 16),
+        ("[limits]\nclient_bytes_max = \"32MiB\"", 8),
+        ("[limits]\ninflight_bytes_max = \"24MiB\"", 12),
+        ("[limits]\npeer_bytes_max = \"16MiB\"", 8),
+        ("[limits]\nconnection_bytes_max = \"10MiB\"", 10),
+        ("[wal]\nsegment_bytes = \"32MiB\"", 15),
+    ] {
+        assert_eq!(
+            parse(&format!("{SMALLEST}{sizes}")).unwrap().limits.value_bytes_max,
+            mib << 20,
+            "{sizes}"
+        );
+    }
+    let written = format!("{SMALLEST}[limits]\nvalue_bytes_max = 16777216\nclient_bytes_max = 33554432");
+    assert!(refusal(&written).contains("limits.client_bytes_max"));
+}
+
+#[test]
 fn limits_that_cannot_work_together_are_refused() {
     let cases = [
         ("[raft]\nheartbeat_ms = 10\n", "raft.heartbeat_ms"),

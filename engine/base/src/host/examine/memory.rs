@@ -89,7 +89,7 @@ impl Needs {
         let scripts = u64_of(SCRIPTS_RUNNING_MAX) * (config.script_bytes_max() + SCRIPT_THREAD_BYTES);
         let of_a_core = of_a_core.saturating_add(scripts + TRIAL_THREAD_BYTES + MESSAGES_BYTES);
         // The requests that wait for locks count with their clients. So do the few parts of a node with the least queues.
-        let parts = limits.inflight_bytes_max.saturating_sub(limits.value_bytes_max.saturating_mul(2));
+        let parts = limits.inflight_bytes_max.saturating_sub(2 * limits.value_bytes_max.min(8 * MIB));
         let of_a_core = of_a_core.saturating_add(parts.min(PARTS_BYTES));
         let queues = cores.saturating_mul(of_a_core).saturating_add(client_bytes(config));
         // Commands count the overhead of their allocations themselves.
