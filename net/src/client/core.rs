@@ -195,6 +195,8 @@ pub struct ClientCore {
     random: SplitMix64,
     /// Longest key and value that the servers accept, according to the last hello.
     lengths_max: Option<(u32, u32)>,
+    /// The highest such limits of any hello. Only these justify a refusal, because nodes differ while their limits are raised.
+    highest_lengths_max: Option<(u32, u32)>,
     /// Longest frame that the servers accept, according to the last hello.
     frame_bytes_max: u32,
     /// The pending request for a newer map.
@@ -253,6 +255,7 @@ impl ClientCore {
             positions: Positions::new(config.request_timeout),
             random,
             lengths_max: None,
+            highest_lengths_max: None,
             frame_bytes_max: config.frame_bytes_max,
             map_fetch: None,
             limit_min: config.request_timeout.min(config.connect_timeout).min(stalls::stall_after(&config)),
@@ -499,7 +502,7 @@ impl ClientCore {
     /// Returns the bytes that a request will take, after checking that the servers accept keys and values
     /// that long.
     fn checked_size(&self, op: &Op) -> Result<usize, ClientError> {
-        let (key_max, value_max) = self.lengths_max.unwrap_or((u32::MAX, u32::MAX));
+        let (key_max, value_max) = self.highest_lengths_max.unwrap_or((u32::MAX, u32::MAX));
         let within = |what, bytes: &[u8], limit: u32| {
             let actual = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
             if actual > u64::from(limit) {

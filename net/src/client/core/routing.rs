@@ -102,6 +102,9 @@ impl ClientCore {
         self.health.succeeded(&address);
         self.connections.identify(id, hello.node, hello.core);
         self.lengths_max = Some((hello.key_bytes_max, hello.value_bytes_max));
+        let (key_max, value_max) = self.highest_lengths_max.unwrap_or_default();
+        self.highest_lengths_max =
+            Some((key_max.max(hello.key_bytes_max), value_max.max(hello.value_bytes_max)));
         self.frame_bytes_max = hello.frame_bytes_max.unwrap_or(self.config.frame_bytes_max);
         self.install_map(hello.map, Some(hello.node), now);
         for other in outdated {

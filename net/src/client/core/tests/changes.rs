@@ -52,6 +52,17 @@ fn connections_follow_a_node_that_moves_and_leave_one_that_goes() {
 }
 
 #[test]
+fn node_with_a_lower_limit_does_not_hide_that_of_the_others() {
+    let (mut script, _, two) = Script::connected(config());
+    script.event(Event::Connected {
+        connection: two,
+        hello: HelloReply { value_bytes_max: 10, ..hello(2, test_map(1)) },
+    });
+    script.submit(put_of(1000), 1);
+    assert!(matches!(script.refused(put_of(1001)), ClientError::TooLarge { limit: 1000, .. }));
+}
+
+#[test]
 fn frames_may_be_as_long_as_the_servers_say() {
     let (mut script, one, _) = Script::connected(ClientConfig { frame_bytes_max: 500, ..config() });
     let big = || put_of(400);
