@@ -170,7 +170,8 @@ fn read_that_finds_nothing_shows_that_its_consumer_lives() {
         client.ask_all(&["XGROUP CREATE s g $ MKSTREAM", "XGROUP CREATE s h $"]);
         let seen = |client: &mut Redis| ask(client, "XINFO STREAM s FULL");
         let poll = "XREADGROUP GROUP g a STREAMS s >";
-        for lines in [&[poll][..], &["MULTI", poll, "EXEC"]] {
+        for lines in [&[poll][..], &["MULTI", poll, "EXEC"], &["XAUTOCLAIM s g a 0 0"], &["XCLAIM s g c 0 1"]]
+        {
             let before = seen(&mut client);
             until("a later time", SOON, || {
                 client.ask_all(lines);

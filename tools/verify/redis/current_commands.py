@@ -99,11 +99,6 @@ class CurrentCollections(Collections):
         commands = []
         for command in super().commands():
             match unscripted(command):
-                # Valkey creates a consumer even for a read or a claim that finds nothing.
-                case [b"XREADGROUP", _, group, consumer, *rest]:
-                    commands += [[b"XGROUP", b"CREATECONSUMER", key, group, consumer] for key in rest if b"stream" in key]
-                case [b"XCLAIM" | b"XAUTOCLAIM", key, group, consumer, *_]:
-                    commands.append([b"XGROUP", b"CREATECONSUMER", key, group, consumer])
                 # Valkey's XSETID refuses an id below that of a deleted entry.
                 case [b"XSETID", _, _, *rest]:
                     command[-1 - len(rest)] = self.new_id()

@@ -463,10 +463,9 @@ class Collections:
             self.before += [line(f"XGROUP CREATE {self.tag}stream0 g 0 MKSTREAM"), self.entry(f"{self.tag}stream0")]
         noack = self.maybe("NOACK", 0.1)
         reader, read = f"{self.group()} {self.one('c', 'd')}", self.read(">", ">", ">", ">", "0")
-        # A wait that times out creates its consumer, as in Valkey. In Redis 7.0 it does not.
-        if "BLOCK" in read:
-            words = read.split("STREAMS")[1].split()
-            self.before += [line(f"XGROUP CREATECONSUMER {stream} {reader}") for stream in words[: len(words) // 2]]
+        # A read or a claim that finds nothing creates its consumer, as in Valkey. In Redis 7.0 it does not.
+        words = read.split("STREAMS")[1].split()
+        self.before += [line(f"XGROUP CREATECONSUMER {stream} {reader}") for stream in words[: len(words) // 2]]
         return line(f"XREADGROUP GROUP {reader} {noack} {read}")
 
     def make_group(self) -> Command:
@@ -474,7 +473,9 @@ class Collections:
         if self.rnd.random() < 0.5:
             stream = f"{self.tag}stream0"
             group = f"{stream} g"
-            self.before += [self.entry(stream), line(f"XREADGROUP GROUP g {self.one('c', 'd')} COUNT 2 STREAMS {stream} >")]
+            reader = self.one("c", "d")
+            self.before += [self.entry(stream), line(f"XGROUP CREATECONSUMER {group} {reader}")]
+            self.before.append(line(f"XREADGROUP GROUP g {reader} COUNT 2 STREAMS {stream} >"))
         # An entry is either fresh or was made hours old, so that the time of the test does not matter.
         idle, read = self.one("0", "0", "3600000"), self.maybe(f"ENTRIESREAD {self.count()}", 0.2)
         match self.rnd.randrange(10):
@@ -492,9 +493,11 @@ class Collections:
                 span = f"{self.maybe('IDLE ' + idle)} {self.id('-')} {self.id('+')} {self.count()} {self.maybe(consumer)}"
                 return line(f"XPENDING {group} {self.maybe(span, 0.7)}")
             case 6:
+                self.before.append(line(f"XGROUP CREATECONSUMER {group} {consumer}"))
                 words = ("IDLE 7200000", "TIME 1000", "RETRYCOUNT 7", "FORCE", "JUSTID", f"LASTID {self.id()}")
                 return line(f"XCLAIM {group} {consumer} {idle} {self.ids()} " + " ".join(self.maybe(word, 0.2) for word in words))
             case 7:
+                self.before.append(line(f"XGROUP CREATECONSUMER {group} {consumer}"))
                 options = f"{self.maybe('COUNT ' + self.count())} {self.maybe('JUSTID')}"
                 return line(f"XAUTOCLAIM {group} {consumer} {idle} {self.id('0', '-')} {options}")
         return line(self.one(f"XINFO GROUPS {self.key('stream')}", f"XINFO CONSUMERS {group}"))

@@ -180,7 +180,9 @@ impl Claim {
 
     fn finish(mut self, context: &mut Context<'_>) -> Outcome {
         let (args, now_ms) = (context.args, context.now_ms());
-        if !self.replies.is_empty() {
+        if self.replies.is_empty() {
+            self.is_changed |= self.group.see_polling(context, self.stream.body(), &args[3])?;
+        } else {
             self.group.see(context, self.stream.body(), &args[3], now_ms)?;
         }
         if self.is_changed {

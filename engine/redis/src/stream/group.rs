@@ -309,15 +309,26 @@ impl Group {
         Ok(Consumer { name: detached(key), seen_ms })
     }
 
-    /// Returns when a consumer was last seen, if it exists.
-    pub(super) fn seen_ms(
-        &self,
+    /// Like [`Self::see`], for a consumer that has found nothing. Returns true if that has changed the group.
+    pub(super) fn see_polling(
+        &mut self,
         context: &mut Context<'_>,
         body: &mut Body,
         name: &[u8],
-    ) -> Result<Option<i64>, Halt> {
-        let found = self.trees[CONSUMERS].get(context, body, name)?;
-        found.map(|mut value| value.try_get_i64().map_err(|_| damaged(context, "a consumer"))).transpose()
+    ) -> Result<bool, Halt> {
+        /// A shorter idle time stays, because each reset is a write.
+        const PAUSE_MS: i64 = 1000;
+        if !context.keyspace.level().sees_polling_consumers() {
+            return Ok(false);
+        }
+        let now_ms = context.now_ms();
+        if let Some(mut value) = self.trees[CONSUMERS].get(context, body, name)? {
+            let seen_ms = value.try_get_i64().map_err(|_| damaged(context, "a consumer"))?;
+            if now_ms.saturating_sub(seen_ms) < PAUSE_MS {
+                return Ok(false);
+            }
+        }
+        self.see(context, body, name, now_ms).map(|()| true)
     }
 
     /// Creates a consumer, or records when it was last seen.

@@ -158,9 +158,6 @@ impl Room {
     }
 }
 
-/// A read that finds nothing resets only an idle time of at least this length, because each reset is a write.
-const SEEN_PAUSE_MS: i64 = 1000;
-
 /// A key of the command. A key that is named twice is opened once.
 struct Source {
     stream: Option<Stream>,
@@ -205,14 +202,8 @@ impl Source {
         let ranks = limited(stream.rank_after(context, after)?..stream.len(), request.count, false);
         let entries = if ranks.is_empty() { Vec::new() } else { room.entries(context, stream, ranks)? };
         if entries.is_empty() {
-            if let Some((group, consumer)) =
-                reader.filter(|_| context.keyspace.level().sees_polling_consumers())
-            {
-                let (time_ms, seen_ms) = (context.now_ms(), group.seen_ms(context, stream.body(), consumer)?);
-                if seen_ms.is_none_or(|seen_ms| time_ms.saturating_sub(seen_ms) >= SEEN_PAUSE_MS) {
-                    self.is_changed = true;
-                    group.see(context, stream.body(), consumer, time_ms)?;
-                }
+            if let Some((group, consumer)) = reader {
+                self.is_changed |= group.see_polling(context, stream.body(), consumer)?;
             }
             return Ok(None);
         }
