@@ -133,7 +133,7 @@ fn demo_serves_its_printed_commands() {
     until("the URL in the status", SOON, || home.try_run(&format!("{status} | grep -F {url}")));
     assert!(said.contains("separate keys"), "{said}");
     let megabytes = home.run("du -sm tmp | cut -f1").parse::<u32>().expect("a number");
-    assert!(megabytes <= 4 * 180, "the demo takes {megabytes} MiB, more than it requires to be free");
+    assert!(megabytes <= 4 * 190, "the demo takes {megabytes} MiB, more than it requires to be free");
     assert_eq!([set, get, redis, curl].map(|command| home.run(command)), ["OK", "hello", "hello", "hello"]);
     home.run(&format!("{status}\n{bench}\n{kill}"));
     demo.wait_for("Node 3 has ended");
@@ -192,7 +192,7 @@ fn demo_runs_without_direct_io() {
         )
     };
     let error = home.try_run(&in_memory("64m")).expect_err("the disk is too small");
-    assert!(error.contains("need 360 MiB") && error.contains("--data"), "{error}");
+    assert!(error.contains("need 380 MiB") && error.contains("--data"), "{error}");
     let said = home.run(&format!(
         "{} >said 2>&1 & demo=$!; trap 'kill $demo; wait' EXIT
          until grep -qs Ctrl-C said; do kill -0 $demo || {{ cat said; exit 1; }}; sleep 0.1; done

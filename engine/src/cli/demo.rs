@@ -29,7 +29,7 @@ const SHARDS: u32 = 8;
 const REPLICAS_MAX: u16 = 3;
 const MIB: u32 = 1 << 20;
 /// Disk space of an empty node. One more share must stay free, or the nodes refuse writes.
-const NODE_MIB: u64 = 260;
+const NODE_MIB: u64 = 190;
 /// The sizes that differ from the shipped configuration. A segment still has room for the largest write.
 const SIZES_MIB: [(&str, &str, u32); 7] = [
     ("wal", "segment_bytes", 33),
@@ -165,7 +165,7 @@ fn small() -> DocumentMut {
         set(&mut document, section, key, i64::from(size * MIB));
     }
     set(&mut document, "wal", "pool_min", 2);
-    set(&mut document, "wal", "pool_max", 4);
+    set(&mut document, "wal", "pool_max", 2);
     document
 }
 

@@ -401,7 +401,6 @@ impl Sizing {
             ("storage", "write_buffer_bytes", storage.write_buffer_bytes),
             ("storage", "replay_bytes", storage.replay_bytes),
             ("storage", "background_threads", u64::from(storage.background_threads)),
-            ("limits", "value_bytes_max", limits.value_bytes_max),
             ("limits", "inflight_bytes_max", limits.inflight_bytes_max),
             ("limits", "client_bytes_max", limits.client_bytes_max),
             ("limits", "peer_bytes_max", limits.peer_bytes_max),
