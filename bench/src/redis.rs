@@ -289,7 +289,7 @@ fn classify(error: &str) -> Failure {
         Some("TRYAGAIN" | "BUSY") => Failure::Busy,
         Some("INDETERMINATE") => Failure::Indeterminate,
         Some("CLUSTERDOWN") if error.contains("no answer in time") => Failure::Timeout,
-        Some("CLUSTERDOWN" | "MOVED" | "OOM" | "PARTIAL") => Failure::Unavailable,
+        Some("CLUSTERDOWN" | "MOVED" | "OOM") => Failure::Unavailable,
         _ => Failure::Rejected,
     }
 }
@@ -352,7 +352,6 @@ mod tests {
         assert_eq!(classify("INDETERMINATE the command may or may not"), Failure::Indeterminate);
         assert_eq!(classify("CLUSTERDOWN no answer in time: busy"), Failure::Timeout);
         assert_eq!(classify("CLUSTERDOWN Hash slot not served"), Failure::Unavailable);
-        assert_eq!(classify("PARTIAL a shard has not executed this command"), Failure::Unavailable);
         assert_eq!(classify("BUSYKEY Target key name already exists."), Failure::Rejected);
     }
 }

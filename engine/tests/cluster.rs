@@ -51,6 +51,7 @@ mod cluster_protocol;
 mod cluster_python;
 mod cluster_recover;
 mod cluster_redis_abuse;
+mod cluster_redis_across;
 mod cluster_redis_as_they_are;
 mod cluster_redis_caches;
 mod cluster_redis_cli;

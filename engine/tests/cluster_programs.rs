@@ -123,7 +123,7 @@ async fn what_is_wrong_is_refused(client: &Client) {
     assert!(refused(WRITE, &[&["PING", "k"]]).await.contains("not a command on keys"));
     assert!(refused(READ, &[&["KEYS", "*"]]).await.contains("no keys"));
     let unguarded: &[&[&str]] = &[&["RINGKV.IF", "k", "VERSION", "=", "0"], &["SET", "k", "v"]];
-    assert!(refused(WRITE, unguarded).await.contains("only in a transaction"));
+    assert!(refused(WRITE, unguarded).await.contains("belongs into a transaction"));
 }
 
 async fn keys_are_counted(client: &Client) {

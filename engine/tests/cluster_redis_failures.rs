@@ -64,8 +64,12 @@ fn nothing_behind_a_refusal_takes_effect() {
             expect(plain, &[&set_far, &push_near, "CONFIG SET hz 20"], "CLUSTERDOWN TRYAGAIN TRYAGAIN", true)
         });
         scope.spawn(|| expect(plain, &[&format!("WATCH {far}"), &push_near], "CLUSTERDOWN TRYAGAIN", true));
-        scope.spawn(|| expect(plain, &[&set_far, &incr_near], "PARTIAL done", true));
-        scope.spawn(|| expect(plain, &[&format!("MSET {near} 1 {far} 1")], "PARTIAL", false));
+        scope.spawn(|| expect(plain, &[&set_far, &incr_near], "CLUSTERDOWN TRYAGAIN", true));
+        scope.spawn(|| expect(plain, &[&format!("MSET {near} 1 {far} 1")], "CLUSTERDOWN", false));
+        scope.spawn(|| {
+            let commands = [&incr_near[..], &set_far, &incr_near];
+            expect(plain, &commands, "CLUSTERDOWN CLUSTERDOWN CLUSTERDOWN", true);
+        });
         scope.spawn(|| expect(plain, &["ECHO a", "LPOP", &set_far], "done ERR CLUSTERDOWN", false));
         scope.spawn(|| {
             let commands = [&here, "INCR a", &there, "INCR a", &here, "INCR a"];
@@ -79,9 +83,9 @@ fn nothing_behind_a_refusal_takes_effect() {
             assert!(is_closed && words == format!("done CLUSTERDOWN done{}", " TRYAGAIN".repeat(20_000)));
         });
     });
-    let reads = [&format!("LLEN {{{near}}}list"), &format!("GET {{{near}}}count"), "CONFIG GET hz"];
+    let reads = [&format!("LLEN {{{near}}}list"), &format!("EXISTS {near} {{{near}}}count"), "CONFIG GET hz"];
     let hz = Value::Array(vec![Value::bulk("hz"), Value::bulk("10")]);
-    assert_eq!(Redis::connect(plain).ask_all(&reads), [Value::Integer(0), Value::bulk("1"), hz]);
+    assert_eq!(Redis::connect(plain).ask_all(&reads), [Value::Integer(0), Value::Integer(0), hz]);
     let values = Value::Array(vec![Value::bulk("1"), Value::Null]);
     assert_eq!(Redis::connect(one_shard).ask_all(&[&here, "MGET a b"])[1], values);
     // A node that is down refuses `PING` by itself.

@@ -1,5 +1,4 @@
-//! The commands of one Redis connection take effect in their order within a shard, on the leader and through
-//! another node.
+//! The commands of one Redis connection take effect in their order, on the leader and through another node.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -11,13 +10,13 @@ use bytes::Bytes;
 use net::protocol::{AdminOp, Answer, Op};
 use net::resp::Value;
 
-use crate::harness::{Cluster, Node, Redis, SOON, Settings, cut_at, get_op, key_in, read_log, until};
+use crate::harness::{Cluster, Node, Redis, SOON, Settings, cut_at, get_op, read_log, until};
 
 fn start(shards: u32, cores: u32) -> Cluster {
     start_with(Settings { shards, cores, ..Settings::default() })
 }
 
-fn start_with(settings: Settings) -> Cluster {
+pub fn start_with(settings: Settings) -> Cluster {
     // On a busy machine, short timeouts would cause elections and unknown outcomes.
     let raft = "election_timeout_ms = 3000\nslow_write_ms = 0";
     let cluster = Cluster::start(Settings { raft, request_timeout_ms: 15_000, ..settings });
@@ -37,7 +36,7 @@ fn bulk(text: &str) -> Value {
 
 /// Returns a stored number; 0 for a missing key.
 #[track_caller]
-fn number(value: &Value) -> i64 {
+pub fn number(value: &Value) -> i64 {
     match value {
         Value::Null => 0,
         Value::Integer(number) => *number,
@@ -47,7 +46,7 @@ fn number(value: &Value) -> i64 {
 }
 
 /// Runs `work` while another thread repeats `step`.
-fn beside<T>(mut step: impl FnMut() + Send, work: impl FnOnce() -> T) -> T {
+pub fn beside<T>(mut step: impl FnMut() + Send, work: impl FnOnce() -> T) -> T {
     /// Also stops the thread if `work` panics.
     struct Stop<'a>(&'a AtomicBool);
     impl Drop for Stop<'_> {
@@ -356,28 +355,6 @@ fn reads_between_writes_keep_their_place_on_all_ports() {
             assert_eq!(number(&one[3]).max(number(&two[3])), round, "neither has seen the other's write");
         }
     }
-}
-
-#[test]
-fn wait_orders_the_commands_of_different_shards() {
-    let cluster = start(2, 1);
-    let map = cluster.map();
-    let [data, flag] = [1, 2].map(|shard| String::from_utf8_lossy(&key_in(&map, shard, "key")).into_owned());
-    let mut writer = Redis::connect(cluster.node(1).resp);
-    let mut round = 0;
-    let write = || {
-        round += 1;
-        writer.ask_each(&[format!("SET {data} {round}"), "WAIT 0 0".into(), format!("SET {flag} {round}")]);
-    };
-    let mut reader = Redis::connect(cluster.node(2).resp);
-    beside(write, || {
-        let mut flagged = 0;
-        while flagged < 100 {
-            let replies = reader.ask_each(&[format!("GET {flag}"), "WAIT 0 0".into(), format!("GET {data}")]);
-            flagged = number(&replies[0]);
-            assert!(flagged <= number(&replies[2]), "{replies:?}");
-        }
-    });
 }
 
 #[test]

@@ -226,6 +226,14 @@ mutations! {
     ReadingPartLocksNothing,
     /// Transactions: the parts that are prepared side by side wait for locks.
     WaitInAnyOrder,
+    /// Transactions: a script does not wait for the locks in its Redis database.
+    ScriptIgnoresLocks,
+    /// Connections: the values from several shards are returned without a check of their versions.
+    ReadSkipsCheck,
+    /// Connections: the commands behind a failed one are executed.
+    PipelineGoesOn,
+    /// Connections: the messages of a transaction go into the log of any of its shards.
+    MessageLeavesItsLog,
     /// Dumps: a view does not finish the parts of committed transactions.
     ViewSkipsFinish,
     /// Loads: the child of a split gives out versions without the lead of its parent.

@@ -44,7 +44,7 @@ pub use replica::busy::{Busy, OVERLOADED, STALLED};
 pub use replica::{
     APPLY_LONG, Applied, ApplyBatch, Arrival, ConnectionId, End, Installed, LockStatus, Origin, ReadDone,
     ReadStart, ReadTask, ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, ShortRead, TakenSnapshot,
-    is_known, is_unbounded, machine_entry,
+    is_known, machine_entry,
 };
 pub use requests::polls::is_long_poll;
 pub use requests::views;

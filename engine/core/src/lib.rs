@@ -8,7 +8,7 @@
 pub mod core;
 
 pub use engine_files::data_dir;
-pub use engine_steps::{blocking, convert, transaction, view};
+pub use engine_steps::{blocking, convert, pipeline, transaction, view};
 
 use engine_base::{config, host, store, width};
 use engine_machine::{access, cluster, machine, scripting};

@@ -9,7 +9,7 @@ pub mod data_dir;
 pub mod driver;
 
 use engine_base::{config, host, width};
-use engine_core::{convert, core, transaction};
+use engine_core::{convert, core, pipeline, transaction};
 use engine_machine::{access, cluster, machine, scripting};
 use engine_rocks::store;
 

@@ -9,7 +9,7 @@ pub mod frontends;
 pub mod server;
 
 pub use engine_base::{config, host, width};
-pub use engine_core::{blocking, convert, core, transaction};
+pub use engine_core::{blocking, convert, core, pipeline, transaction};
 pub use engine_driver::{data_dir, driver};
 pub use engine_machine::{access, cluster, machine, scripting};
 pub use engine_rocks::store;

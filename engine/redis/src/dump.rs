@@ -22,6 +22,7 @@ use crate::zset::{SortedSet, score};
 commands! {
     "dump" => dump,
     "restore" => restore,
+    "ringkv.copyin" | "ringkv.movein" => arrive,
 }
 
 fn dump(context: &mut Context<'_>) -> Outcome {
@@ -179,6 +180,15 @@ fn restore(context: &mut Context<'_>) -> Outcome {
         None => context.put(key, Entry { data, expiry_ms, ..Entry::default() })?,
     }
     Ok(Value::OK)
+}
+
+/// Like RESTORE, with the event of COPY or MOVE. An error discards the transaction, which would otherwise delete the source.
+fn arrive(context: &mut Context<'_>) -> Outcome {
+    let outcome = restore(context);
+    if let Err(Halt::Complaint(text)) = &outcome {
+        context.keyspace.exceeds(text)?;
+    }
+    outcome
 }
 
 fn refusal(error: RdbError) -> Halt {

@@ -61,6 +61,8 @@ impl Event {
             "hmset" | "hsetnx" => Event::Hset,
             "geoadd" => Event::Zadd,
             "georadius" | "georadiusbymember" => Event::Georadiusstore,
+            "ringkv.copyin" => Event::CopyTo,
+            "ringkv.movein" => Event::MoveTo,
             "ringkv.hrestore" | "ringkv.xrestore" => Event::Restore,
             _ => ALL.iter().find(|(_, known, _)| *known == name.replace('|', "-"))?.0,
         })

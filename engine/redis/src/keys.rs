@@ -21,6 +21,7 @@ commands! {
     "rename" | "renamenx" => rename,
     "copy" => copy,
     "move" => move_key,
+    "ringkv.moveout" => move_out,
     "object|encoding" | "object|refcount" | "object|idletime" | "object|freq" => object,
     "object|help" => help,
     "memory|usage" => memory_usage,
@@ -110,14 +111,20 @@ fn transfer(context: &mut Context<'_>, found: Found, namespace: u8, to: &[u8]) -
     context.delete(&context.args[1])
 }
 
-/// Returns an error if another database is in another shard.
+/// Returns an error if another database may be in another shard. The Redis port then makes a transaction of the command.
 fn check_reachable(context: &mut Context<'_>, namespace: u8) -> Result<(), Halt> {
     if namespace != context.namespace && context.keyspace.collections().is_some_and(|it| it.is_one_shard()) {
-        return Err(complaint("ERR each database of this port has its own shard, so no command can use two"));
+        return Err(complaint(match context.keyspace.level().spans_databases() {
+            true => OTHER_DATABASE,
+            false => "ERR each database of this port has its own shard, so no command can use two",
+        }));
     }
     Ok(())
 }
 
+/// The error of MOVE and COPY within one shard's program, if they name another Redis database.
+pub const OTHER_DATABASE: &str =
+    "ERR MOVE and COPY reach another database only from the Redis port, and not in a transaction or script";
 const SAME_OBJECT: &str = "ERR source and destination objects are the same";
 
 fn move_key(context: &mut Context<'_>) -> Outcome {
@@ -135,6 +142,15 @@ fn move_key(context: &mut Context<'_>) -> Outcome {
         }
         _ => Ok(count(0)),
     }
+}
+
+fn move_out(context: &mut Context<'_>) -> Outcome {
+    let key = &context.args[1];
+    if context.exists(key)? {
+        context.delete(key)?;
+        context.notify(key, Event::MoveFrom);
+    }
+    Ok(Value::OK)
 }
 
 fn copy(context: &mut Context<'_>) -> Outcome {

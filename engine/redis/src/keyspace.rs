@@ -157,7 +157,7 @@ pub trait Collections {
     /// exists during a whole scan is on one of its pages. `None` if the database is spread over shards.
     fn scan(&mut self, namespace: u8, cursor: u64, count: usize) -> Result<Option<KeyPage>, Self::Error>;
 
-    /// True if the namespaces are one-shard databases. Each has its own shard, so no command may use two of them.
+    /// True if the namespaces are one-shard databases. They may lie in different shards, so no command may use two of them.
     fn is_one_shard(&self) -> bool;
 
     /// A number that differs between requests, for commands that only read and choose at random. It is the same

@@ -70,7 +70,7 @@ mod zset;
 pub use arguments::{WRONG_TYPE, integer};
 pub use event::Event;
 pub use execute::{REPLY_BYTES_MAX, execute};
-pub use keys::{NAMESPACES, memory_help, object_help};
+pub use keys::{NAMESPACES, OTHER_DATABASE, memory_help, object_help};
 pub use keyspace::{
     BodyId, Collections, ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, KeyPage, Keyspace, Kind,
     Message, ROW_FORMAT,

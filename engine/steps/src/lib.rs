@@ -1,5 +1,5 @@
-//! What takes several requests: blocking commands, transactions across shards, and the reading of views. Also the
-//! conversions that they share with a core.
+//! What takes several requests: pipelines, blocking commands, transactions across shards, and the reading of views. Also
+//! the conversions that they share with a core.
 //!
 //! **Internal:** any release may change this crate.
 
@@ -8,9 +8,10 @@
 
 pub mod blocking;
 pub mod convert;
+pub mod pipeline;
 pub mod transaction;
 pub mod view;
 
 use engine_base::{config, store, width};
 use engine_files::data_dir;
-use engine_machine::{cluster, machine};
+use engine_machine::{cluster, machine, scripting};

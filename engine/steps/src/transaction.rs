@@ -16,6 +16,8 @@
 //! - With a client's session, every answer comes from the home's log. A retry sees its own writes, so its checks prove nothing.
 
 mod plan;
+mod reading;
+mod transfer;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -24,7 +26,10 @@ use net::protocol::{Answer, Oversize, Program, Refusal};
 use net::resp::{Value, decode_value};
 use raft::mutation::Mutation;
 
-pub use self::plan::{ONE_SLOT_NEEDED, Plan, RecentSlots};
+use self::plan::each_reply;
+pub use self::plan::{ONE_DATABASE_NEEDED, ONE_SLOT_NEEDED, Plan, RecentSlots, is_splittable, message_slot};
+pub use self::reading::{Progress, Reading};
+pub use self::transfer::Transfer;
 use crate::convert::{LOCKED, SEVERAL_SHARDS};
 use crate::machine::Replies;
 use crate::machine::transaction::{Attempt, Decision, Kind, Part, Prepared, REPLY_BYTES_MAX, Step};
@@ -277,7 +282,7 @@ impl Coordinator {
                     self.parts.push(Prepared { slot: slots.0, index: index.cast_unsigned() });
                     self.plan.share(
                         &Vec::from_iter(self.plan.answered_by(slots)),
-                        replies,
+                        each_reply(replies).collect(),
                         &mut self.replies,
                     );
                 }
@@ -356,7 +361,7 @@ impl Coordinator {
         let mut all =
             if self.plan.stamp.is_some() { replies_in(note) } else { std::mem::take(&mut self.replies) };
         let open = self.plan.answered().filter(|piece| all.get(*piece) == Some(&None));
-        self.plan.share(&Vec::from_iter(open), replies, &mut all);
+        self.plan.share(&Vec::from_iter(open), each_reply(replies).collect(), &mut all);
         let answers = self.plan.replies(&all).into_iter().map(|replies| self.answer(index, Some(replies)));
         self.outcome = Some(Outcome::Answers(answers.collect()));
     }

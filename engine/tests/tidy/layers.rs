@@ -8,7 +8,7 @@ use super::{
 };
 
 /// The modules of the engine. Each uses only those that stand behind it here, so there is no cycle between them.
-const LAYERS: [&str; 18] = [
+const LAYERS: [&str; 19] = [
     "sim",
     "server",
     "frontends",
@@ -16,6 +16,7 @@ const LAYERS: [&str; 18] = [
     "core",
     "blocking",
     "transaction",
+    "pipeline",
     "view",
     "scripting",
     "convert",

@@ -162,6 +162,8 @@ impl Transaction {
         // Any shard refuses a program without a key, and says why.
         let key = match self.commands.first() {
             Some(wait) if wait.is_one_of("ringkv.wait") => self.watched.first().map(|(key, _)| key),
+            // All messages of a database share a log, which keeps them in order.
+            _ if self.commands.iter().all(|it| it.is_one_of("publish")) => None,
             first => first.and_then(Command::key),
         };
         let slot = database.owner(key.map_or(0, |key| slot_of(key)));

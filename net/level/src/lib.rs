@@ -112,6 +112,8 @@ questions! {
     sees_polling_consumers: 9,
     /// A write reports the expired value that it overwrites, even if it does not read it.
     reports_overwritten_expiries: 9,
+    /// A transaction may use several Redis databases.
+    spans_databases: 9,
 }
 
 /// The controller raises the number of replicas as nodes join.

@@ -96,7 +96,7 @@ pub use waiters::Waiter;
 pub(crate) use waiters::Wants;
 pub(crate) use watchers::Watcher;
 pub(crate) use writes::Admit;
-pub use writes::{Change, is_unbounded};
+pub use writes::Change;
 
 use apply::ApplyQueue;
 use clock::ShardClock;

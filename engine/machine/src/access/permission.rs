@@ -138,13 +138,16 @@ pub fn overview_seconds(program: &Program) -> Option<u32> {
 /// The commands that only a leader writes, into its own log.
 const OF_LEADERS: [&str; 3] = ["ringkv.scripted", "ringkv.computed", "ringkv.record"];
 /// The commands that only nodes send. Those of the client libraries and of the tools have permissions instead.
-const OF_NODES: [&str; 12] = [
+const OF_NODES: [&str; 15] = [
     "ringkv.batch",
+    "ringkv.copyin",
     "ringkv.early",
     "ringkv.group",
     "ringkv.keyspace",
     "ringkv.lastid",
     "ringkv.messages",
+    "ringkv.movein",
+    "ringkv.moveout",
     "ringkv.multi",
     "ringkv.overview",
     "ringkv.step",

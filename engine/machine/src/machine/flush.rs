@@ -63,7 +63,10 @@ impl Machine {
         Flush { space, namespace, slot, slots, replay }: Flush,
     ) -> Result<Outcome, StoreError> {
         let own = self.slots().unwrap_or(slots);
-        let is_locked = space == Space::Sharded && self.transactions.has_locks();
+        let is_locked = match space {
+            Space::Sharded => self.transactions.has_locks(),
+            _ => self.transactions.has_locks_in(slot),
+        };
         if !own.contains(slot) || (is_locked && !Mutation::FlushIgnoresLocks.is_active()) {
             return Ok(Outcome::WrongShard);
         }

@@ -16,6 +16,10 @@ pub const EXPORT: &str = "RINGKV.EXPORT";
 pub const XRESTORE: &str = "RINGKV.XRESTORE";
 pub const LAST_ID: &str = "RINGKV.LASTID";
 pub const GROUP: &str = "RINGKV.GROUP";
+/// The parts of a `COPY` or `MOVE` between two Redis databases.
+pub const COPY_IN: &str = "RINGKV.COPYIN";
+pub const MOVE_IN: &str = "RINGKV.MOVEIN";
+pub const MOVE_OUT: &str = "RINGKV.MOVEOUT";
 
 /// Only sweeps run it.
 pub const PURGE: &str = "RINGKV.PURGE";

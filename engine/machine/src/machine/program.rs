@@ -467,6 +467,10 @@ impl Source for Batch<'_, '_> {
         self.transactions.locks(key)
     }
 
+    fn has_locks_in(&self, slot: u16) -> bool {
+        self.transactions.has_locks_in(slot)
+    }
+
     fn decoded(&mut self, key: &[u8]) -> Option<LazyValue> {
         self.overlay.find_head(key)
     }

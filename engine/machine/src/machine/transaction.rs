@@ -16,7 +16,7 @@ use raft::mutation::Mutation;
 
 pub(super) use self::open::Transactions;
 pub use self::open::{Decision, Open, Part};
-pub use self::step::{Attempt, Kind, Prepared, Step, has_patterns, keys_of};
+pub use self::step::{Attempt, Kind, Prepared, Step, has_patterns, keys_of, lists_keys};
 use super::command::{Program, decode};
 use super::keys::{Changes, Halt, Keys, Terms};
 use super::names::{BATCH, IF};

@@ -6,13 +6,12 @@
 //! ```
 //!
 //! A `Session` holds the state of a connection: its namespace, transaction and watched keys. It answers
-//! commands about the connection or the node itself. For all other commands it returns the requests to the
-//! shards, and how to combine their responses into one reply. It has no clock and no socket; `Node` is its
+//! commands about the connection or the node itself. For all other commands it returns a call for the
+//! shards. It has no clock and no socket; `Node` is its
 //! only access to the node.
 
 mod acl;
 pub(crate) mod action;
-pub(crate) mod batch;
 pub(crate) mod blocking;
 mod cluster;
 mod command_stats;
@@ -40,7 +39,7 @@ pub(crate) mod vitals;
 mod watch;
 mod wrong_port;
 
-pub(crate) use action::{Action, Call, Finish, Merge, Shape, Task, Touches};
+pub(crate) use action::{Action, Finish, Task};
 pub(crate) use cluster::moved;
 pub(crate) use info::Facts;
 pub(crate) use registry::{Registry, Row};
@@ -48,3 +47,4 @@ pub(crate) use session::{Node, Session};
 pub use wrong_port::CROSS_SLOT_REMEDY;
 
 use crate::driver::Port;
+pub(crate) use crate::pipeline::Call;

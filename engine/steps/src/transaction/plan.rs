@@ -9,25 +9,41 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use net::protocol::{Oversize, PROGRAM_ARGS_MAX, Program, ProgramCommand, Refusal, SessionStamp, Watched};
 use net::resp::{Value, decode_value};
+use raft::mutation::Mutation;
 
 use crate::machine::Replies;
 use crate::machine::directive::{self, Space};
-use crate::machine::names::{BATCH, IF, VERSION};
+use crate::machine::names::{BATCH, COPY_IN, IF, MOVE_IN, MOVE_OUT, VERSION, WATCH};
 use crate::machine::redis::memory::Memory;
 use crate::machine::redis::resp2::encoded_bytes;
 use crate::machine::redis::table::{self, CommandFlags};
-use crate::machine::transaction::{Kind, Step, has_patterns, keys_of};
+use crate::machine::transaction::{Kind, Step, has_patterns, keys_of, lists_keys};
 use crate::width::usize_of;
 
 /// The end of the refusal of a command that a transaction across shards cannot have.
 pub const ONE_SLOT_NEEDED: &str =
     "needs all keys of its transaction in one slot; give them a common {hash tag}";
+/// The same, over several Redis databases.
+pub const ONE_DATABASE_NEEDED: &str =
+    "may use any key of its database, so its transaction and the watched keys must use no other";
 
+/// The commands of RingKV that a transaction may have.
+const INTERNAL: [&str; 6] = [IF, VERSION, WATCH, COPY_IN, MOVE_IN, MOVE_OUT];
 /// Limit on the arguments of the commands. A step has up to four more in its directives.
 const ARGS_MAX: u32 = PROGRAM_ARGS_MAX - 4;
 /// A slot is hot if it is this often among so many recent ones.
 const HOT_USES: usize = 4;
 const RECENT_SLOTS: usize = 128;
+
+/// Returns the slot whose shard logs the messages of a database. One log gives them one order.
+pub fn message_slot(space: Space, namespace: u8) -> u16 {
+    space.fixed_slot(namespace).unwrap_or(0)
+}
+
+/// True for the commands that may have keys of several slots.
+pub fn is_splittable(name: &str) -> bool {
+    Merge::of(name).is_some()
+}
 
 /// The slots of a core's last transactions.
 #[derive(Debug, Default)]
@@ -50,11 +66,15 @@ pub struct Plan {
     /// The client's session, if the only member has one.
     pub(super) stamp: Option<SessionStamp>,
     pub(super) home: u16,
+    /// True if the home cannot move, because it has a session or logs the messages. These are then in the order of the commits.
+    is_home_fixed: bool,
     space: Space,
     watched: Vec<(u16, Watched)>,
     pieces: Vec<Piece>,
     /// For each member, its commands with replies: how they are made, and of how many pieces.
     members: Vec<Vec<(Merge, usize)>>,
+    /// Number of the marks between the calls of pipelines.
+    marks: usize,
     /// True if a command may run for longer than a request usually waits.
     pub is_long: bool,
     /// True below [`LARGE_REQUESTS`](crate::cluster::level::LARGE_REQUESTS), where the coordinator of a client's retry may need a
@@ -67,6 +87,8 @@ struct Piece {
     /// `None` without keys: it then runs at the home.
     slot: Option<u16>,
     member: usize,
+    /// The number of its call, if the member is a part of a pipeline.
+    call: usize,
     /// The position of the first piece of its command, among those of its member.
     origin: usize,
     command: ProgramCommand,
@@ -107,9 +129,16 @@ impl Plan {
         }
         let space = Space::of(program);
         let watched = program.watched.iter().map(|it| (space.owner_slot(it.namespace, &it.key), it.clone()));
-        let mut plan = Plan { stamp: program.stamp(), space, watched: watched.collect(), ..Plan::default() };
+        let (stamp, home) = (program.stamp(), program.slot);
+        let is_home_fixed = stamp.is_some();
+        let mut plan =
+            Plan { stamp, home, is_home_fixed, space, watched: watched.collect(), ..Plan::default() };
         let mut merges = Vec::new();
         for command in commands {
+            if command.args == [BATCH] {
+                plan.marks += 1;
+                continue;
+            }
             let before = plan.pieces.len();
             match plan.add(command)? {
                 Some(merge) => merges.push((merge, plan.pieces.len() - before)),
@@ -118,19 +147,17 @@ impl Plan {
             }
         }
         plan.members.push(merges);
-        // A session stays with its shard. Otherwise the last shard is the best home, because it may wait for locks.
-        let last = plan.slots().last().copied().filter(|_| plan.stamp.is_none());
-        plan.home = last.unwrap_or(program.slot);
-        let has_parts = plan.slots().iter().any(|slot| *slot != plan.home);
+        // The last shard is the best home, because it may wait for locks.
+        plan.prefer_home(|_| true);
+        let has_parts = plan.has_parts();
         if has_parts && plan.asks_for_new_version() {
             return Err(invalid(format!(
                 "in a transaction over several slots, {VERSION} must come before the commands that write its key"
             )));
         }
-        if has_parts && space != Space::Sharded {
-            return Err(invalid(
-                "a transaction may use one of the one-shard databases, and must have its slot".to_owned(),
-            ));
+        if has_parts && let Some(piece) = plan.pieces.iter().find(|it| lists_keys(&it.command.args)) {
+            let name = String::from_utf8_lossy(&piece.command.args[0]).to_lowercase();
+            return Err(invalid(format!("'{name}' {ONE_DATABASE_NEEDED}")));
         }
         Ok(plan)
     }
@@ -139,15 +166,21 @@ impl Plan {
     fn add(&mut self, command: &ProgramCommand) -> Result<Option<Merge>, Refusal> {
         let ProgramCommand { namespace, args } = command;
         let internal = args.first().and_then(|name| table::lookup(name)).filter(|spec| {
-            ["ringkv.if", "ringkv.version"].contains(&&spec.name[..]) && spec.check_arity(args.len())
+            INTERNAL.iter().any(|it| it.eq_ignore_ascii_case(&spec.name)) && spec.check_arity(args.len())
         });
         let spec = internal.map_or_else(|| table::resolve(args).map_err(invalid), Ok)?;
         let slots = Vec::from_iter(keys_of(args).map(|key| self.space.owner_slot(*namespace, key)));
-        let origin = self.pieces.len();
+        let (origin, call) = (self.pieces.len(), self.marks);
+        let keyless = if spec.name == "publish" {
+            self.place_message(*namespace)
+        } else {
+            self.space.fixed_slot(*namespace)
+        };
         let mut push = |slot, args| {
             self.pieces.push(Piece {
                 slot,
                 member: 0,
+                call,
                 origin,
                 command: ProgramCommand { namespace: *namespace, args },
             })
@@ -166,41 +199,44 @@ impl Plan {
         if spec.group == "scripting" || has_patterns(args) || is_internal {
             return Err(invalid(format!("'{}' {ONE_SLOT_NEEDED}", spec.name)));
         }
-        let (merge, words) = match &spec.name[..] {
-            _ if slots.iter().all(|slot| *slot == slots[0]) => {
-                push(slots.first().copied(), args.clone());
-                return Ok(Some(Merge::First));
-            }
-            // A key lacks its value. One shard reports that, and nothing is stored.
-            "mset" if args.len().is_multiple_of(2) => {
-                push(Some(slots[0]), [&args[..3], &args[1..2]].concat());
-                return Ok(Some(Merge::First));
-            }
-            "del" | "unlink" | "exists" | "touch" => (Merge::Sum, 1),
-            "mget" => (Merge::Elements, 1),
-            "mset" => (Merge::First, 2),
-            name => {
-                return Err(invalid(format!(
-                    "'{name}' needs its keys in one slot; give them a common {{hash tag}}"
-                )));
-            }
-        };
+        if slots.iter().all(|slot| *slot == slots[0]) {
+            push(slots.first().copied().or(keyless), args.clone());
+            return Ok(Some(Merge::First));
+        }
+        // A key lacks its value. One shard reports that, and nothing is stored.
+        if spec.name == "mset" && args.len().is_multiple_of(2) {
+            push(Some(slots[0]), [&args[..3], &args[1..2]].concat());
+            return Ok(Some(Merge::First));
+        }
+        let (merge, words) = Merge::of(&spec.name).ok_or_else(|| {
+            invalid(format!("'{}' needs its keys in one slot; give them a common {{hash tag}}", spec.name))
+        })?;
         for (slot, words) in slots.into_iter().zip(args[1..].chunks(words)) {
             push(Some(slot), [&args[..1], words].concat());
         }
         Ok(Some(merge))
     }
 
+    /// Returns the slot of a piece that publishes in a database. The first such piece chooses the home.
+    fn place_message(&mut self, namespace: u8) -> Option<u16> {
+        let slot = message_slot(self.space, namespace);
+        if !self.is_home_fixed && !Mutation::MessageLeavesItsLog.is_active() {
+            (self.home, self.is_home_fixed) = (slot, true);
+        }
+        Some(slot).filter(|_| self.space == Space::OneShard && slot != self.home)
+    }
+
     /// True if `RINGKV.VERSION` follows a write of its key. A part gets its versions only at its finish, after its replies.
     fn asks_for_new_version(&self) -> bool {
-        let mut written = BTreeSet::new();
-        self.pieces.iter().map(|piece| &piece.command.args).any(|args| {
-            let spec = table::lookup(&args[0]).and_then(|spec| spec.leaf(args).ok());
-            written.extend(
-                keys_of(args).filter(|_| spec.is_some_and(|it| it.flags.contains(CommandFlags::WRITE))),
-            );
-            is_version(args) && written.contains(&args[1])
-        })
+        let (mut written, mut all) = (BTreeSet::new(), self.pieces.iter().map(|piece| &piece.command.args));
+        all.clone().any(|args| is_version(args))
+            && all.any(|args| {
+                let spec = table::lookup(&args[0]).and_then(|spec| spec.leaf(args).ok());
+                written.extend(
+                    keys_of(args).filter(|_| spec.is_some_and(|it| it.flags.contains(CommandFlags::WRITE))),
+                );
+                is_version(args) && written.contains(&args[1])
+            })
     }
 
     /// True if it can share attempts: it is not long, has no session and no checks, and asks for no version.
@@ -219,19 +255,57 @@ impl Plan {
         self.pieces
             .extend(other.pieces.into_iter().map(|piece| Piece { member: before + piece.member, ..piece }));
         self.members.extend(other.members);
-        self.home = self.home.max(other.home);
+        self.marks += other.marks;
+        (self.is_home_fixed, self.home) =
+            (self.is_home_fixed, self.home).max((other.is_home_fixed, other.home));
         self
     }
 
-    /// Moves the home to the last hot slot, unless a session fixes it. A first attempt does not lock the keys of its home.
+    /// Moves the home to the last hot slot, unless it is fixed. A first attempt does not lock the keys of its home.
     pub fn prefer_home(&mut self, is_hot: impl FnMut(&u16) -> bool) {
-        if self.stamp.is_none() {
+        if !self.is_home_fixed {
             self.home = self.slots().into_iter().rfind(is_hot).unwrap_or(self.home);
         }
     }
 
     pub fn members(&self) -> usize {
         self.members.len()
+    }
+
+    fn has_parts(&self) -> bool {
+        let mut slots =
+            self.pieces.iter().filter_map(|piece| piece.slot).chain(self.watched.iter().map(|it| it.0));
+        slots.any(|slot| slot != self.home)
+    }
+
+    /// True if it uses several Redis databases.
+    pub fn spans_databases(&self) -> bool {
+        self.space == Space::OneShard && self.has_parts()
+    }
+
+    /// True if a message may be logged only at the finish of a part.
+    pub fn publishes_in_parts(&self) -> bool {
+        let publishes =
+            |name: &Bytes| ["publish", "spublish"].iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
+        self.pieces.iter().any(|piece| piece.slot.is_some() && publishes(&piece.command.args[0]))
+    }
+
+    pub(super) fn is_pipeline(&self) -> bool {
+        self.marks > 0
+    }
+
+    pub(super) fn only_watches(&self) -> bool {
+        self.pieces.iter().all(|piece| piece.command.args[0] == WATCH)
+    }
+
+    /// Returns the number of commands that a part has of the transaction.
+    pub(super) fn commands_in(&self, slots: (u16, u16)) -> usize {
+        let pieces = Vec::from_iter(self.pieces.iter().filter(|piece| piece.lies_in(slots)));
+        pieces.chunk_by(|one, next| next.continues(one)).count()
+    }
+
+    pub(super) fn watches_in(&self, (first, last): (u16, u16)) -> usize {
+        self.watched.iter().filter(|it| (first..=last).contains(&it.0)).count()
     }
 
     fn slots(&self) -> BTreeSet<u16> {
@@ -261,15 +335,25 @@ impl Plan {
     /// Returns a step for the shard of `slot`, with the commands and watches of these `slots`. A decision also gets the commands
     /// without keys.
     pub(super) fn program(&self, step: &Step, slot: u16, slots: Option<(u16, u16)>) -> Program {
-        let is_decision = step.kind == Kind::Decide;
+        let mut program =
+            self.part(slot, slots, step.kind == Kind::Decide, self.members.len() > 1 || self.is_pipeline());
+        program.commands.insert(0, step.directive());
+        program
+    }
+
+    /// Returns the commands and watches of these slots as a read.
+    pub(super) fn reads(&self, slots: (u16, u16)) -> Program {
+        self.part(slots.0, Some(slots), false, false)
+    }
+
+    fn part(&self, slot: u16, slots: Option<(u16, u16)>, is_decision: bool, has_marks: bool) -> Program {
         let is_its = |piece: &&Piece| {
             slots.is_some_and(|slots| piece.lies_in(slots)) || (is_decision && piece.slot.is_none())
         };
-        let (mut commands, mut last) =
-            (Vec::from_iter([step.directive()].into_iter().chain(self.space.directive())), None);
+        let (mut commands, mut last) = (Vec::from_iter(self.space.directive()), None);
         let (may_join, mut previous) =
             (!(is_decision && self.stamp.is_some() && self.has_old_coordinators), None);
-        for piece @ Piece { member, command, .. } in self.pieces.iter().filter(is_its) {
+        for piece @ Piece { member, call, command, .. } in self.pieces.iter().filter(is_its) {
             if may_join && previous.replace(piece).is_some_and(|previous| piece.continues(previous)) {
                 commands
                     .last_mut()
@@ -278,9 +362,10 @@ impl Plan {
                     .extend_from_slice(&command.args[1..]);
                 continue;
             }
-            // Watchers get the changes of each member. The mark needs a key of the shard.
-            if let Some(key) = keys_of(&command.args).next().filter(|_| self.members.len() > 1)
-                && last.replace(*member).is_some_and(|last| last != *member)
+            // Watchers get the changes of each member and call. The mark needs a key of the shard.
+            if has_marks
+                && let Some(key) = keys_of(&command.args).next()
+                && last.replace((member, call)).is_some_and(|last| last != (member, call))
             {
                 commands.push(ProgramCommand {
                     namespace: command.namespace,
@@ -297,8 +382,7 @@ impl Plan {
     }
 
     /// Gives each of the `pieces` of a step its share of the step's `replies`.
-    pub(super) fn share(&self, pieces: &[usize], replies: Bytes, of_pieces: &mut [Option<Bytes>]) {
-        let replies = Vec::from_iter(each_reply(replies));
+    pub(super) fn share(&self, pieces: &[usize], replies: Vec<Bytes>, of_pieces: &mut [Option<Bytes>]) {
         // The decision in a client's session may come from an old coordinator.
         let are_joined = replies.len() < pieces.len();
         let commands =
@@ -340,6 +424,16 @@ impl Plan {
 }
 
 impl Merge {
+    /// Returns how the replies of a command's pieces are joined, and the number of arguments of each piece.
+    fn of(name: &str) -> Option<(Merge, usize)> {
+        match name {
+            "del" | "unlink" | "exists" | "touch" => Some((Merge::Sum, 1)),
+            "mget" => Some((Merge::Elements, 1)),
+            "mset" => Some((Merge::First, 2)),
+            _ => None,
+        }
+    }
+
     fn append(self, replies: &[&Bytes], all: &mut Vec<u8>) {
         if let Some(error) = replies.iter().find(|reply| reply.starts_with(b"-")) {
             return all.extend_from_slice(error);
@@ -362,7 +456,7 @@ impl Merge {
     }
 }
 
-fn each_reply(mut replies: Bytes) -> impl Iterator<Item = Bytes> {
+pub(super) fn each_reply(mut replies: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || Some(replies.split_to(encoded_bytes(&replies)?)))
 }
 

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use net::protocol::{Program, Refusal};
-use net::slot::slot_of;
 use raft::mutation::Mutation;
 use raft::{Entry, EntryKind, Index, Nanos};
 use serde::Serialize;
@@ -18,7 +17,8 @@ use super::Scan;
 use super::read_task::{Query, program_keys};
 use crate::convert::LOCKED;
 use crate::machine::command::is_step;
-use crate::machine::transaction::{Attempt, Decision, Open, Part, has_patterns};
+use crate::machine::directive::Space;
+use crate::machine::transaction::{Attempt, Decision, Open, Part, has_patterns, lists_keys};
 use crate::machine::{early, names};
 use crate::store::StorageEngine;
 use crate::transaction::Coordinator;
@@ -44,7 +44,7 @@ pub struct Locks {
     /// By the index of their prepares.
     parts: BTreeMap<Index, Known<Part>>,
     decisions: BTreeMap<u128, Known<Decision>>,
-    /// The numbers of parts with each key, and of keys in each slot. Several prepares may be in flight, of which one succeeds.
+    /// The numbers of parts with each key, and with each owner slot. Several prepares may be in flight, of which one succeeds.
     keys: BTreeMap<Bytes, u32>,
     slots: BTreeMap<u16, u32>,
     bytes: usize,
@@ -73,7 +73,7 @@ enum Stage {
     Stored,
 }
 
-/// The marks of the last keys whose prepares were committed, and the number of all. Each key has two: its hash and its slot.
+/// The marks of the last keys whose prepares were committed, and the number of all. They are the hashes of the keys, and their owner slots.
 #[derive(Debug, Default)]
 struct Trail {
     hashes: VecDeque<u64>,
@@ -177,8 +177,9 @@ impl Locks {
     fn on_step_committed(&mut self, entry: &Entry, now: Nanos) {
         if let Some(part) = Part::in_entry(&entry.data).filter(|_| entry.kind == EntryKind::Normal) {
             let mut trail = self.trail.lock().unwrap_or_else(PoisonError::into_inner);
-            trail.hashes.extend(part.keys.iter().flat_map(|key| [early::hash(key), slot_of(key).into()]));
-            trail.count += 2 * u64_of(part.keys.len());
+            trail.hashes.extend(part.keys.iter().map(|key| early::hash(key)));
+            trail.hashes.extend(part.slots.iter().copied().map(u64::from));
+            trail.count += u64_of(part.keys.len() + part.slots.len());
             let excess = trail.hashes.len().saturating_sub(TRAIL_MARKS);
             trail.hashes.drain(..excess);
             drop(trail);
@@ -255,10 +256,8 @@ impl Locks {
                 Slot::Vacant(_) => panic!("only a counted lock ends"),
             }
         }
-        for key in &part.keys {
-            count(&mut self.slots, slot_of(key), is_added);
-            count(&mut self.keys, key.clone(), is_added);
-        }
+        part.slots.iter().for_each(|slot| count(&mut self.slots, *slot, is_added));
+        part.keys.iter().for_each(|key| count(&mut self.keys, key.clone(), is_added));
         self.bytes = if is_added { self.bytes + part.payload.len() } else { self.bytes - part.payload.len() };
     }
 
@@ -278,11 +277,12 @@ impl Locks {
         let (first, last) = (*self.parts.first_key_value()?.0, *self.parts.last_key_value()?.0);
         let is_blocked = match query {
             _ if Mutation::ReadIgnoresLock.is_active() => false,
-            _ if reads_all(query) => return Some(until.unwrap_or(last)).filter(|until| first <= *until),
             Query::Program { program, .. } if patterned_slots(program).any(|slot| self.has_slot(slot)) => {
                 true
             }
-            _ => self.locked_key(query).is_some(),
+            _ if self.locked_key(query).is_some() => true,
+            _ if reads_all(query) => return Some(until.unwrap_or(last)).filter(|until| first <= *until),
+            _ => false,
         };
         is_blocked.then_some(last)
     }
@@ -348,7 +348,8 @@ impl Locks {
         let parts = || self.parts.values().map(|part| &part.item);
         let keys = || parts().flat_map(|part| &part.keys);
         assert!(keys().all(|key| self.has_key(key)), "each key of a part is locked");
-        assert!(keys().all(|key| self.has_slot(slot_of(key))), "a pattern finds each lock in its slot");
+        let slots = || parts().flat_map(|part| &part.slots);
+        assert!(slots().all(|slot| self.has_slot(*slot)), "a pattern finds each lock in its slot");
         let locks = u64_of(keys().count());
         assert_eq!(
             self.keys.values().copied().map(u64::from).sum::<u64>(),
@@ -357,7 +358,7 @@ impl Locks {
         );
         assert_eq!(
             self.slots.values().copied().map(u64::from).sum::<u64>(),
-            locks,
+            u64_of(slots().count()),
             "the lock in a slot ends with its part"
         );
         assert_eq!(
@@ -390,7 +391,8 @@ impl Unlocked {
 
 /// Returns the slots in which a program may read keys that it does not name.
 fn patterned_slots(program: &Program) -> impl Iterator<Item = u16> {
-    program.commands.iter().filter(|it| has_patterns(&it.args)).map(|it| slot_of(&it.args[1]))
+    let patterned = program.commands.iter().filter(|it| has_patterns(&it.args));
+    patterned.map(|it| Space::of(program).owner_slot(it.namespace, &it.args[1]))
 }
 
 /// True for the reads that list or count keys.
@@ -401,8 +403,8 @@ pub(super) fn reads_all(query: &Query) -> bool {
         Query::Count { .. } => true,
         Query::Program { program, .. } => program
             .commands
-            .last()
-            .is_some_and(|it| it.args[0].eq_ignore_ascii_case(names::KEYSPACE.as_bytes())),
+            .iter()
+            .any(|it| lists_keys(&it.args) || it.args[0].eq_ignore_ascii_case(names::KEYSPACE.as_bytes())),
         _ => false,
     }
 }

@@ -28,6 +28,7 @@ use crate::machine::command::{self, KeyPlace};
 use crate::machine::replay::closed::hold_in;
 use crate::machine::transaction::Part;
 use crate::machine::{Outcome, Recall};
+use crate::pipeline::is_unbounded;
 
 /// Time for which a write waits for this node's disk after a leadership transfer. A slow disk may be the reason for the
 /// transfer; then the client should try the new leader.
@@ -80,23 +81,6 @@ impl Change<'_> {
             Change::Program { .. } => usize::from(self.session().is_some()),
         }
     }
-}
-
-/// True if a program has a command that may take long whatever its size.
-pub fn is_unbounded(program: &Program) -> bool {
-    let is_named = |name: &Bytes| {
-        // `RESTORE` is shorter than the commands that store a result, and brings its value with it.
-        (name.len() > 7 && name[name.len() - 5..].eq_ignore_ascii_case(b"store"))
-            || ["sort", "copy", "bitop", "pfmerge"].iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
-    };
-    let stores_places = |name: &Bytes, args: &[Bytes]| {
-        let begins = |word: &Bytes, with: &[u8]| {
-            word.get(..with.len()).is_some_and(|it| it.eq_ignore_ascii_case(with))
-        };
-        begins(name, b"georadius") && args.iter().any(|arg| begins(arg, b"store"))
-    };
-    let mut commands = program.commands.iter().filter_map(|command| command.args.split_first());
-    commands.any(|(name, args)| is_named(name) || stores_places(name, args))
 }
 
 /// A write that waits for its entry.

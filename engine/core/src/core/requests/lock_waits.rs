@@ -10,8 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use net::protocol::{Op, Refusal, Request};
-use net::slot::slot_of;
+use net::protocol::{Op, Program, ProgramCommand, Refusal, Request};
 use raft::Nanos;
 use raft::mutation::Mutation;
 
@@ -22,7 +21,7 @@ use crate::core::replica::Locks;
 use crate::core::shards::Shards;
 use crate::core::{Busy, Core, Effect, Origin, wait_max};
 use crate::machine::directive::{self, Space};
-use crate::machine::transaction::{Kind, Step, keys_of};
+use crate::machine::transaction::{Kind, Step, has_patterns, keys_of, lists_keys};
 use crate::scripting::{has_scripts, request};
 
 /// The waiting requests of a core may take 1/N of the limit on writes in flight.
@@ -54,8 +53,11 @@ struct Queue {
 #[derive(Default)]
 struct Needs {
     keys: BTreeSet<Bytes>,
+    /// The owner slots in which any key may be used.
     slots: BTreeSet<u16>,
     is_all: bool,
+    /// The owner slots of the keys of a program.
+    owners: BTreeSet<u16>,
 }
 
 struct Waiting {
@@ -73,23 +75,40 @@ impl Needs {
         match op {
             Op::Write { mutations, .. } => needs.keys.extend(mutations.iter().map(|it| it.key().clone())),
             Op::Execute { program, .. } if has_scripts(op) => {
-                let is_sharded = Space::of(program) == Space::Sharded && !request::is_kill(program);
-                needs.slots.extend(request::slots(program).filter(|_| is_sharded));
+                needs.slots.extend(scripted_slots(program).filter(|_| !request::is_kill(program)));
             }
             Op::Execute { program, .. } if is_flush(program) => {
-                needs.is_all =
-                    Space::of(program) == Space::Sharded && !Mutation::FlushIgnoresLocks.is_active();
+                let slot = program.commands.last().and_then(|it| Space::of(program).fixed_slot(it.namespace));
+                needs.slots.extend(slot);
+                needs.is_all = slot.is_none() && !Mutation::FlushIgnoresLocks.is_active();
             }
             Op::Execute { program, .. } => {
-                needs
-                    .keys
-                    .extend(directive::split(program).1.iter().flat_map(|it| keys_of(&it.args)).cloned());
-                needs.keys.extend(program.watched.iter().map(|it| it.key.clone()));
+                let space = Space::of(program);
+                let mut add = |namespace, key: &Bytes| {
+                    needs.keys.insert(key.clone());
+                    needs.owners.insert(space.owner_slot(namespace, key));
+                };
+                program.watched.iter().for_each(|it| add(it.namespace, &it.key));
+                for ProgramCommand { namespace, args } in directive::split(program).1 {
+                    keys_of(args).for_each(|key| add(*namespace, key));
+                    let names_all = !has_patterns(args) && !lists_keys(args);
+                    needs.slots.extend(space.fixed_slot(*namespace).filter(|_| !names_all));
+                }
             }
             _ => {}
         }
         needs
     }
+}
+
+/// Returns the owner slots whose locks keep a program with scripts from running.
+pub(super) fn scripted_slots(program: &Program) -> impl Iterator<Item = u16> {
+    let has_locks = match Space::of(program) {
+        Space::Sharded => true,
+        Space::OneShard => !Mutation::ScriptIgnoresLocks.is_active(),
+        Space::Library => false,
+    };
+    request::slots(program).filter(move |_| has_locks)
 }
 
 impl Waiting {
@@ -98,17 +117,17 @@ impl Waiting {
     }
 
     fn is_blocked(&self, queue: &Queue, locks: &Locks, scripts: &Scripts, now: Nanos) -> bool {
-        let (Needs { keys, slots, is_all }, ahead) = (&self.needs, &queue.ahead);
+        let (Needs { keys, slots, is_all, owners }, ahead) = (&self.needs, &queue.ahead);
         let is_locked = keys.iter().any(|key| locks.has_key(key)) || (*is_all && !locks.is_empty());
-        let is_wanted = |key: &Bytes| {
-            let slot = slot_of(key);
-            ahead.keys.contains(key)
-                || ahead.slots.contains(&slot)
-                || scripts.may_use(self.request.shard, slot)
+        let is_wanted = || {
+            keys.iter().any(|key| ahead.keys.contains(key))
+                || owners
+                    .iter()
+                    .any(|it| ahead.slots.contains(it) || scripts.may_use(self.request.shard, *it))
         };
         (is_locked && !(self.step.is_none() && Mutation::WriteIgnoresLock.is_active()))
             || slots.iter().any(|slot| locks.has_slot(*slot) || queue.prepared_slots.contains(slot))
-            || (self.is_prepare() && (!locks.has_room(now) || ahead.is_all || keys.iter().any(is_wanted)))
+            || (self.is_prepare() && (!locks.has_room(now) || ahead.is_all || is_wanted()))
     }
 
     /// The library of clients repeats a request that is unavailable. A coordinator must first drop its other locks.
@@ -120,11 +139,11 @@ impl Waiting {
 
 impl Queue {
     fn push(&mut self, waiting: Waiting) {
-        let Needs { keys, slots, is_all } = &waiting.needs;
+        let Needs { keys, slots, is_all, owners } = &waiting.needs;
         self.ahead.keys.extend(keys.iter().cloned());
         self.ahead.slots.extend(slots);
         self.ahead.is_all |= is_all;
-        self.prepared_slots.extend(keys.iter().filter(|_| waiting.is_prepare()).map(|key| slot_of(key)));
+        self.prepared_slots.extend(owners.iter().filter(|_| waiting.is_prepare()));
         self.waiting.push(waiting);
     }
 }
@@ -171,9 +190,9 @@ impl LockWaits {
             let is_known =
                 |it: &Waiting| it.needs.keys.is_subset(&ahead.keys) && it.needs.slots.is_subset(&ahead.slots);
             assert!(waiting.iter().all(is_known), "a prepare sees the needs of all requests before it");
-            let mut prepared = waiting.iter().filter(|it| it.is_prepare()).flat_map(|it| &it.needs.keys);
+            let mut prepared = waiting.iter().filter(|it| it.is_prepare()).flat_map(|it| &it.needs.owners);
             assert!(
-                prepared.all(|key| prepared_slots.contains(&slot_of(key))),
+                prepared.all(|slot| prepared_slots.contains(slot)),
                 "a script sees the prepares before it"
             );
         }

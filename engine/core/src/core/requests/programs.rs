@@ -19,7 +19,7 @@ use crate::host::command_memory;
 use crate::machine::command::request_bytes;
 use crate::machine::directive::{self, Space};
 use crate::machine::early::{self, Reduced};
-use crate::machine::names::{FLUSH, IF, LIST};
+use crate::machine::names::{FLUSH, LIST};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec, ProgramRules};
 use crate::machine::replay::Replay;
@@ -168,7 +168,8 @@ impl Checks<'_> {
             let spec = self.check_command(command, space, may_write || is_trial)?;
             if spec.program.contains(ProgramRules::ONLY_IN_STEP) && Step::of(program).is_none() {
                 return Err(invalid(format!(
-                    "{IF} guards other commands only in a transaction; add the directive RINGKV.TRANSACTION"
+                    "{} belongs into a transaction; add the directive RINGKV.TRANSACTION",
+                    spec.name.to_uppercase()
                 )));
             }
             are_light &= is_light(spec);

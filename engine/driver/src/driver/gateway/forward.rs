@@ -8,14 +8,14 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use net::protocol::{Access, Answer, Op, Oversize, PROGRAM_ARGS_MAX, Refusal, SessionStamp};
+use net::protocol::{Answer, Op, Oversize, PROGRAM_ARGS_MAX, Refusal, SessionStamp};
 use net::slot::slot_of;
 use net::transport::client::Target;
 use net::{Client, ClientConfig, ClientError, ConnectError};
 
 use super::{Gateway, GatewayError, OVERLOADED, State};
 use crate::convert::DAMAGED;
-use crate::core::{Busy, is_long_poll, is_unbounded};
+use crate::core::{Busy, is_long_poll};
 use crate::driver::{Driver, authenticate, users};
 use crate::machine::names::WAIT;
 use crate::machine::redis::integer;
@@ -27,32 +27,6 @@ use crate::width::usize_of;
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 /// Longest time for which another node may be asked to hold a wait. A longer silence counts as its failure.
 const HOLD_MS_MAX: u64 = 5_000;
-/// Commands whose reply may be the only copy of what they remove.
-pub const POPS: [&str; 14] = [
-    "lpop",
-    "rpop",
-    "spop",
-    "zpopmin",
-    "zpopmax",
-    "lmpop",
-    "zmpop",
-    "blpop",
-    "brpop",
-    "blmpop",
-    "bzpopmin",
-    "bzpopmax",
-    "bzmpop",
-    "xreadgroup",
-];
-
-/// True for a write that must be repeated past the request timeout: a pop, or a command that may run or wait for that long.
-pub fn needs_patience(op: &Op) -> bool {
-    let Op::Execute { program, consistency: Access::Write(_) } = op else { return false };
-    let mut names = program.commands.iter().filter_map(|command| command.args.first());
-    names.any(|name| POPS.iter().any(|pop| name.eq_ignore_ascii_case(pop.as_bytes())))
-        || is_unbounded(program)
-}
-
 /// Refuses what another node would refuse to decode, so that a request has the same limits through every node.
 pub(super) fn check_counts(op: &Op) -> Result<(), Refusal> {
     let Op::Execute { program, .. } = op else { return Ok(()) };

@@ -81,7 +81,7 @@ impl Gateway {
         shard: u32,
         mut op: Op,
     ) -> Call {
-        if is_transaction(&op) && check_counts(&op).is_ok() {
+        if is_transaction(&op) && op.is_write() && check_counts(&op).is_ok() {
             let mut call = self.open_call(mode, shard, &op);
             call.state = self.start_transaction(shard, op, Some(receipts.clone()));
             return call;

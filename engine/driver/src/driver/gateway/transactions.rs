@@ -12,19 +12,26 @@ use std::time::{Duration, Instant};
 
 use flume::Sender;
 use net::credentials::random_bytes;
-use net::protocol::{Access, Answer, Op, Program, Refusal, Reply, Request, WriteConsistency};
+use net::protocol::{
+    Access, Answer, Op, Program, ReadConsistency, Refusal, Reply, Request, WriteConsistency,
+};
 
 use super::forward::PATIENCE;
 use super::{Call, Gateway, GatewayError, Mode, Receipts, State, needs_patience};
 use crate::cluster::level;
-use crate::core::{Busy, Origin, is_unbounded};
+use crate::core::{Busy, Origin};
 use crate::driver::client_memory::{Budget, Reservation, Reserving};
 use crate::machine::transaction::{Attempt, Kind, Step};
-use crate::transaction::{Coordinator, Next, Outcome, Outlook, Plan, RecentSlots, StepResult, forgetting};
+use crate::pipeline::is_unbounded;
+use crate::transaction::{
+    Coordinator, Next, Outcome, Outlook, Plan, Progress, Reading, RecentSlots, StepResult, forgetting,
+};
 
 /// Limits on the members of one attempt, and on their size.
 const MEMBERS_MAX: usize = 128;
 const JOINED_BYTES_MAX: usize = 128 << 10;
+/// A transaction with more arguments may take as long as a long command.
+const SHORT_ARGS_MAX: usize = 16 << 10;
 /// Time after which an attempt no longer keeps its line waiting.
 const LINE_WAIT_MAX: Duration = Duration::from_millis(100);
 /// The first pause before another look at the cluster map, and the longest one.
@@ -79,8 +86,12 @@ impl Gateway {
         glommio::spawn_local(async move {
             // A new task runs at once, and the connection has not counted the request yet.
             glommio::executor().yield_now().await;
-            let result =
-                result_of(self.call(Mode::Proxy, request.namespace, request.shard, request.op).await);
+            let result = match request.op.is_write() {
+                true => result_of(self.call(Mode::Proxy, request.namespace, request.shard, request.op).await),
+                false => Err(Refusal::Invalid {
+                    why: "a transaction across shards must be sent as a write".to_owned(),
+                }),
+            };
             self.driver.clients.renew_time();
             self.driver.clients.reply(origin.connection, Reply { id: request.id, result });
             // The connection may wait for a turn to read on.
@@ -91,44 +102,56 @@ impl Gateway {
 
     /// Begins such a program, which was sent to this shard.
     pub(super) fn start_transaction(&self, shard: u32, op: Op, receipts: Option<Receipts>) -> State {
-        let ((answer, answered), is_patient) = (flume::bounded(1), needs_patience(&op));
-        match self.admit_transaction(shard, op) {
-            Ok((program, plan, memory)) => {
-                let deadline =
-                    Instant::now() + Duration::from_millis(self.config().limits.request_timeout_ms);
-                let publishes = |name: &[u8]| {
-                    name.eq_ignore_ascii_case(b"publish") || name.eq_ignore_ascii_case(b"spublish")
-                };
-                let mut names = program.commands.iter().filter_map(|command| command.args.first());
-                let awaits_finish = receipts.is_some() || names.any(|name| publishes(name));
-                self.line_up(Member {
-                    program,
-                    plan,
-                    terms: Terms { shard, deadline, is_patient, awaits_finish },
-                    receipts,
-                    answer,
-                    memory: Rc::new(memory),
-                });
-            }
+        let is_patient = needs_patience(&op);
+        let Op::Execute { program, consistency } = op else { unreachable!("a transaction is a program") };
+        let (plan, memory) = match self.admit_transaction(shard, &program) {
+            Ok(admitted) => admitted,
             Err(refusal) => return State::Ended(Err(GatewayError::Refused(refusal))),
-        }
+        };
+        let deadline = Instant::now() + Duration::from_millis(self.config().limits.request_timeout_ms);
+        let awaits_finish = receipts.is_some() || plan.publishes_in_parts();
+        let (terms, gateway) = (Terms { shard, deadline, is_patient, awaits_finish }, self.clone());
+        let line_up = move |gateway: &Gateway, plan| {
+            let (answer, answered) = flume::bounded(1);
+            gateway.line_up(Member { program, plan, terms, receipts, answer, memory: Rc::new(memory) });
+            async { answered.into_recv_async().await.unwrap_or(Err(Refusal::Timeout)) }
+        };
+        let Access::Read(consistency) = consistency else {
+            let result = line_up(self, plan);
+            return State::Sent(Box::pin(async { result.await.map_err(|it| error_of_step(it, true)) }));
+        };
         State::Sent(Box::pin(async move {
-            answered.into_recv_async().await.unwrap_or(Err(Refusal::Timeout)).map_err(|refusal| match refusal
-            {
-                refusal if refusal.may_have_executed() => {
-                    GatewayError::Indeterminate { cause: refusal.to_string() }
-                }
-                refusal => GatewayError::Refused(refusal),
-            })
+            let result = match gateway.read(Reading::new(plan), consistency).await {
+                Ok(result) => result,
+                Err(plan) => line_up(&gateway, plan).await,
+            };
+            result.map_err(|it| error_of_step(it, false))
         }))
     }
 
-    fn admit_transaction(&self, shard: u32, op: Op) -> Result<(Program, Plan, Reservation), Refusal> {
-        let Op::Execute { program, consistency: Access::Write(_) } = op else {
-            return Err(Refusal::Invalid {
-                why: "a transaction across shards must be sent as a write".to_owned(),
-            });
-        };
+    /// Runs a transaction that only reads. Returns its plan if it must lock its keys.
+    async fn read(&self, mut reading: Reading, consistency: ReadConsistency) -> Result<StepResult, Plan> {
+        let shard_of = |slot| self.shard_of_slot(slot);
+        let mut progress = reading.begin(&shard_of);
+        loop {
+            let programs = match progress {
+                Progress::Send(programs) => programs,
+                Progress::Lock(plan) => return Err(plan),
+                Progress::Done(result) => return Ok(result),
+            };
+            let send = |program: Program| {
+                let (shard, consistency) = (shard_of(program.slot), Access::Read(consistency));
+                self.call_directly(Mode::Proxy, 0, shard, Op::Execute { program, consistency })
+            };
+            let mut results = Vec::with_capacity(programs.len());
+            for call in Vec::from_iter(programs.into_iter().map(send)) {
+                results.push(result_of(call.await));
+            }
+            progress = reading.on_results(results, &shard_of);
+        }
+    }
+
+    fn admit_transaction(&self, shard: u32, program: &Program) -> Result<(Plan, Reservation), Refusal> {
         if self.exceeds_limit(0) {
             return Err(Busy::Memory.refusal());
         }
@@ -142,10 +165,14 @@ impl Gateway {
         let bytes = COORDINATOR_BYTES + program.pieces().map(|it| ARGUMENT_BYTES + it.len()).sum::<usize>();
         let memory = Budget::new(self.node_state(), self.config()).reserve(Reserving::Transaction, bytes);
         let memory = memory.ok_or(Busy::Memory.refusal())?;
-        let mut plan = Plan::new(&program)?;
-        (plan.is_long, plan.has_old_coordinators) =
-            (is_unbounded(&program), self.level() < level::LARGE_REQUESTS);
-        Ok((program, plan, memory))
+        let mut plan = Plan::new(program)?;
+        if plan.spans_databases() && !self.level().spans_databases() {
+            let why = "a request can use several databases as soon as all nodes of the cluster are upgraded";
+            return Err(Refusal::Invalid { why: why.to_owned() });
+        }
+        plan.is_long = is_unbounded(program) || program.pieces().nth(SHORT_ARGS_MAX).is_some();
+        plan.has_old_coordinators = self.level() < level::LARGE_REQUESTS;
+        Ok((plan, memory))
     }
 
     fn shards_of(&self, plan: &Plan) -> Vec<u32> {
@@ -345,6 +372,16 @@ fn has_committed(outcome: &Outcome) -> bool {
 async fn wait_for_map(pause: &mut Duration) {
     glommio::timer::sleep(*pause).await;
     *pause = MAP_PAUSE_MAX.min(*pause * 2);
+}
+
+fn error_of_step(refusal: Refusal, is_write: bool) -> GatewayError {
+    match refusal.may_have_executed() {
+        true if is_write => GatewayError::Indeterminate { cause: refusal.to_string() },
+        true if refusal == Refusal::Timeout => {
+            GatewayError::TimedOut { last: "a shard did not answer".to_owned() }
+        }
+        _ => GatewayError::Refused(refusal),
+    }
 }
 
 fn result_of(result: Result<Answer, GatewayError>) -> StepResult {

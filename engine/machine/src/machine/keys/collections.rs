@@ -133,6 +133,7 @@ impl<S: Source> Collections for Keys<S> {
         let space = self.terms.space;
         let Some(slot) = space.fixed_slot(namespace) else { return Ok(None) };
         self.check_slot(slot)?;
+        self.went_outside |= self.source.has_locks_in(slot);
         let Some(from) = HashPosition::of_cursor(cursor) else { return Ok(Some(KeyPage::default())) };
         let (start, (_, end)) =
             (slot_start_in(space, namespace, from.slot), namespace_range(space, namespace));

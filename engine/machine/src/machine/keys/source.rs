@@ -47,6 +47,11 @@ pub trait Source {
         false
     }
 
+    /// Likewise, for any key of the Redis database with this owner slot.
+    fn has_locks_in(&self, _slot: u16) -> bool {
+        false
+    }
+
     /// Called before a compressed value is expanded to this size.
     fn expands(&mut self, _bytes: usize) -> Result<(), Self::Error> {
         Ok(())

@@ -191,7 +191,8 @@ const PROPORTIONAL: &str = "SRANDMEMBER set N; SRANDMEMBER set -N; HRANDFIELD ha
 
 const OTHERS: &str = "HKEYS wide; HSCAN wide 0 COUNT N MATCH *7; SORT list LIMIT 0 N; SORT_RO set ALPHA DESC; \
     SORT list BY w* GET # GET w* STORE to; SORT jobs BY nosort; DUMP list; DUMP jobs; DUMP hash; DUMP zset; DUMP stream; \
-    DUMP text; RESTORE to 0 PAYLOAD; COPY zset to; COPY stream to; COPY jobs to; RENAME zset to; RENAMENX zset to; \
+    DUMP text; RESTORE to 0 PAYLOAD; RINGKV.COPYIN to 0 PAYLOAD; RINGKV.MOVEIN to 0 PAYLOAD; RINGKV.MOVEOUT zset; \
+    COPY zset to; COPY stream to; COPY jobs to; RENAME zset to; RENAMENX zset to; \
     SUNIONSTORE to set few; SINTERSTORE to set set; SDIFFSTORE to set few; SINTERCARD 2 set set; ZUNIONSTORE to 2 zset set; \
     ZINTERSTORE to 2 zset flat; ZDIFFSTORE to 2 zset few; ZINTERCARD 2 zset flat; ZRANGESTORE to zset 0 N REV; \
     GEOSEARCHSTORE to geo FROMLONLAT 10 50 BYBOX 900 900 km STOREDIST; LTRIM list N -1; LTRIM jobs -9 -1; \

@@ -6,7 +6,8 @@
 //! meta tag | 'x' | 'f'            =  the fence u64                                            little-endian
 //! ```
 //!
-//! A lock is on the user's key in all databases, so it also covers `MOVE` and `COPY`.
+//! A lock is on the user's key in all databases, so it also covers `MOVE` and `COPY`. A request that may use keys that it does not name
+//! waits for all locks in their owner slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +19,9 @@ use net::map::SlotRange;
 use super::step::{Attempt, Kind, Prepared, Step, keys_of};
 use crate::machine::clock::Clock;
 use crate::machine::command::{META_TAG, StoredKey, decode, is_step};
+use crate::machine::directive::Space;
 use crate::machine::overlay::Overlay;
+use crate::machine::program::Directives;
 use crate::machine::{Machine, MachineEntry};
 use crate::store::young::Key;
 use crate::store::{StorageEngine, StoreError, Write};
@@ -37,6 +40,9 @@ pub struct Part {
     pub prepared: Prepared,
     /// The locked keys, each once.
     pub keys: Vec<Bytes>,
+    /// Their owner slots, each once.
+    pub slots: Vec<u16>,
+    space: Space,
     /// The entry of the prepare.
     pub payload: Bytes,
     pub(super) clock: Clock,
@@ -79,12 +85,21 @@ impl Part {
         let command = decode(&payload).ok()?;
         let program = command.program?;
         let attempt = Step::logged(&program).filter(|step| step.kind == Kind::Prepare)?.attempt;
-        let mut keys = Vec::from_iter(program.watched().map(|it| payload.slice_ref(it.key.user_key())));
-        program.commands_in(&payload).for_each(|(_, args)| keys.extend(keys_of(&args).cloned()));
+        let mut commands = program.commands_in(&payload).peekable();
+        let space = Directives::take(&program, &mut commands).space;
+        let watched = program.watched().map(|it| (payload.slice_ref(it.key.user_key()), it.key.owner_slot()));
+        let (mut keys, mut slots): (Vec<Bytes>, Vec<u16>) = watched.unzip();
+        for (namespace, args) in commands {
+            let before = keys.len();
+            keys.extend(keys_of(&args).cloned());
+            slots.extend(keys[before..].iter().map(|key| space.owner_slot(namespace, key)));
+        }
         keys.sort_unstable();
         keys.dedup();
+        slots.sort_unstable();
+        slots.dedup();
         let prepared = Prepared { slot: program.route?.slot, index: command.version };
-        Some(Part { attempt, prepared, keys, payload: payload.clone(), clock })
+        Some(Part { attempt, prepared, keys, slots, space, payload: payload.clone(), clock })
     }
 }
 
@@ -143,6 +158,11 @@ impl Transactions {
     #[inline]
     pub(crate) fn has_locks(&self) -> bool {
         !self.locked.is_empty()
+    }
+
+    /// True if a key of the Redis database with this owner slot is locked.
+    pub(crate) fn has_locks_in(&self, slot: u16) -> bool {
+        self.open.parts.values().any(|part| part.space == Space::OneShard && part.slots.contains(&slot))
     }
 
     /// True if a stored part has the same attempt, or one of the keys.

@@ -160,6 +160,13 @@ pub fn has_patterns(args: &[Bytes]) -> bool {
         && options.iter().any(|option| option.contains(&b'*'))
 }
 
+/// True for a command that lists or counts the keys of its database.
+pub fn lists_keys(args: &[Bytes]) -> bool {
+    let is_named = |name: &Bytes, known: &str| name.eq_ignore_ascii_case(known.as_bytes());
+    args.first()
+        .is_some_and(|name| ["keys", "scan", "dbsize", "randomkey"].iter().any(|it| is_named(name, it)))
+}
+
 /// Returns the keys that a command names. It need not have been checked.
 pub fn keys_of(args: &[Bytes]) -> impl Iterator<Item = &Bytes> {
     let spec = args.first().and_then(|name| table::lookup(name)?.leaf(args).ok());

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use net::map::SlotRange;
-use net::protocol::{Access, Mutation, Op, PROGRAM_ARGS_MAX, Program, ProgramCommand, WriteConsistency};
+use net::protocol::{Access, Mutation, Op, ProgramCommand, Watched, WriteConsistency};
 use net::resp::{Value, Version};
 use net::slot::{SLOT_COUNT, slot_of};
 
-use super::action::{Action, Amendment, Call, Merge, Scan, Shape, SlotSet, Slots, Task, Touches};
+use super::action::{Action, Amendment, Scan, Task};
 use super::cluster::moved;
 use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer, is_about_scripts};
 use super::transaction::is_flush_mode;
@@ -15,13 +15,12 @@ use crate::machine::HashPosition;
 use crate::machine::directive::Space;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::machine::redis::{Kind, glob};
-use crate::width::usize_of;
+use crate::pipeline::{Call, Shape};
+use crate::transaction::{Transfer, is_splittable, message_slot};
 
 pub(super) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 /// Bytes that an argument takes in a log entry in addition to its own.
 pub(super) const ARGUMENT_BYTES: usize = 8;
-/// Bytes that the limit on a single command counts for each argument, in addition to its own.
-const LENGTH_BYTES: usize = 4;
 /// Limit for the fast path; the command itself checks longer times to live.
 const SIMPLE_TTL_MS_MAX: i64 = 1 << 50;
 
@@ -54,10 +53,15 @@ impl Session {
             _ => return None,
         };
         self.last_command = known_as;
-        let slot = slot_of(key);
-        let touches = Touches { write: op.is_write(), slots: Slots::Key(slot, key.clone()) };
-        let shard = node.shard_of_slot(slot);
-        Some(Action::Call(Call { shard, slot, namespace: self.namespace, op, shape, touches }))
+        Some(Action::Call(self.call(slot_of(key), op, shape, node)))
+    }
+
+    #[inline]
+    fn call(&self, slot: u16, op: Op, shape: Shape, node: &dyn Node) -> Call {
+        Call {
+            redirects: self.cluster,
+            ..Call::new((node.shard_of_slot(slot), slot), self.namespace, op, shape)
+        }
     }
 
     /// Returns the slot whose shard holds a key of the selected database.
@@ -104,11 +108,6 @@ impl Session {
             || (self.space == Space::OneShard && reads_all_keys())
     }
 
-    /// Returns how a command is split if its keys have several slots; `None` if it is refused then.
-    pub(super) fn way_to_split(&self, spec: &CommandSpec) -> Option<Split> {
-        splittable(&spec.name).filter(|_| !self.cluster && self.space == Space::Sharded)
-    }
-
     /// Returns the owner slot of a command's keys, if they all have the same.
     pub(super) fn only_slot(&self, spec: &CommandSpec, args: &[Bytes]) -> Option<u16> {
         let mut slots = table::keys(spec, args).ok()?.map(|key| self.owner_slot(key));
@@ -117,11 +116,10 @@ impl Session {
 
     /// Returns the action for a command that a shard executes.
     pub(super) fn data(&mut self, spec: &CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
-        if let Some(kind) = self.way_to_split(spec) {
-            let slots = slots_of(spec, &args);
-            if slots.iter().any(|slot| *slot != slots[0]) {
-                return self.split(spec, kind, &args, &slots, node);
-            }
+        if self.space == Space::OneShard
+            && let Some(transfer) = Transfer::of(self.namespace, &args)
+        {
+            return Action::Task(Task::Transfer(Box::new(transfer)));
         }
         let amendment = amendment(spec, &args, self.version, node);
         match (self.route(spec, args, node), amendment) {
@@ -137,65 +135,37 @@ impl Session {
     /// The reply for keys of several slots.
     pub(super) fn route(&self, spec: &CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Result<Call, Value> {
         let keys = || table::keys(spec, &args).into_iter().flatten();
-        let slot = self.slot_of_keys(keys())?.unwrap_or_else(|| keyless_slot(spec, &args));
-        let mut all = keys();
-        let slots = match (all.next(), all.next()) {
-            (Some(key), None) => Slots::Key(slot, key.clone()),
-            _ => Slots::One(slot),
+        let (slot, spans) = match self.slot_of_keys(keys()) {
+            Ok(slot) => (slot.unwrap_or_else(|| message_slot(self.space, self.namespace)), false),
+            Err(_) if !self.cluster && is_splittable(&spec.name) => (slot_of(&args[1]), true),
+            Err(error) => return Err(error),
         };
-        drop(all);
         let commands = vec![ProgramCommand { namespace: self.namespace, args }];
-        Ok(self.program(commands, Vec::new(), is_write(spec), slot, slots, node))
+        let mut call = self.program(commands, Vec::new(), is_write(spec), (slot, spans), node);
+        if spans {
+            call.shape = Shape::Command;
+        }
+        Ok(call)
     }
 
-    /// Returns the call for commands in the databases of this port.
+    /// Returns the call for commands in the databases of this port. They use `slot`, and others too if the call `spans`.
     pub(super) fn program(
         &self,
-        mut commands: Vec<ProgramCommand>,
-        watched: Vec<net::protocol::Watched>,
+        commands: Vec<ProgramCommand>,
+        watched: Vec<Watched>,
         write: bool,
-        slot: u16,
-        slots: Slots,
+        (slot, spans): (u16, bool),
         node: &dyn Node,
     ) -> Call {
         let consistency = match write {
             true => Access::Write(WriteConsistency::Strong),
             false => Access::Read(self.consistency()),
         };
-        if let Some(directive) = self.space.directive() {
-            commands.insert(0, directive);
-        }
-        Call {
-            shard: node.shard_of_slot(slot),
-            slot,
-            namespace: self.namespace,
-            op: Op::Execute { program: Program { slot, watched, commands }, consistency },
-            shape: Shape::Program,
-            touches: Touches { write, slots },
-        }
-    }
-
-    /// Sends each shard the part of the command with its keys. The command is atomic per shard, but not
-    /// across shards.
-    fn split(
-        &self,
-        spec: &CommandSpec,
-        kind: Split,
-        args: &[Bytes],
-        slots: &[u16],
-        node: &dyn Node,
-    ) -> Action {
-        let pieces = match pieces(kind, args, slots, node) {
-            Ok(pieces) => pieces,
-            Err(error) => return Action::Reply(error),
-        };
-        let merge = kind.merge(&pieces);
-        let calls = pieces.into_iter().map(|piece| {
-            let touched = Slots::Many(SlotSet::new(piece.keys.iter().map(|key| slots[*key]).collect()));
-            let commands = vec![ProgramCommand { namespace: self.namespace, args: piece.args }];
-            self.program(commands, Vec::new(), is_write(spec), slots[piece.keys[0]], touched, node)
-        });
-        Action::Calls(calls.collect(), merge)
+        // In Redis Cluster, every node takes a message for every channel.
+        let redirects =
+            self.cluster && !commands.iter().any(|it| it.args[0].eq_ignore_ascii_case(b"publish"));
+        let (place, database) = ((node.shard_of_slot(slot), slot), (self.space, self.namespace));
+        Call { redirects, ..Call::of_commands((place, spans), database, (commands, watched), consistency) }
     }
 
     /// Returns the action for commands over all keys, and for other commands with several steps.
@@ -290,14 +260,8 @@ impl Session {
         let consistency = self.consistency();
         if spec.name == "cluster|countkeysinslot" {
             let Some(slot) = slot else { return Action::Reply(Value::error("ERR Invalid slot")) };
-            return Action::Call(Call {
-                shard: node.shard_of_slot(slot),
-                slot,
-                namespace: self.namespace,
-                op: Op::Count { slots: SlotRange { first: slot, last: slot }, consistency },
-                shape: Shape::Count,
-                touches: Touches { write: false, slots: Slots::One(slot) },
-            });
+            let op = Op::Count { slots: SlotRange { first: slot, last: slot }, consistency };
+            return Action::Call(self.call(slot, op, Shape::Count, node));
         }
         let Some(count) = integer(&args[3]) else { return Action::Reply(Value::error(NOT_AN_INTEGER)) };
         match (slot, u32::try_from(count)) {
@@ -345,11 +309,6 @@ pub(super) fn is_publish(spec: &CommandSpec) -> bool {
     matches!(&spec.name[..], "publish" | "spublish")
 }
 
-/// Returns the slot for a command without keys. The messages of a channel share a shard, which keeps them in order.
-pub(super) fn keyless_slot(spec: &CommandSpec, args: &[Bytes]) -> u16 {
-    if is_publish(spec) { slot_of(&args[1]) } else { 0 }
-}
-
 /// Returns the hash slots of a command's keys. `resolve` must have accepted the command.
 pub(super) fn slots_of(spec: &CommandSpec, args: &[Bytes]) -> Vec<u16> {
     table::keys(spec, args).map(|keys| keys.map(|key| slot_of(key)).collect()).unwrap_or_default()
@@ -372,88 +331,6 @@ fn simple_ttl(options: &[Bytes]) -> Option<Option<u64>> {
         () => return None,
     };
     (1..SIMPLE_TTL_MS_MAX).contains(&ms).then(|| u64::try_from(ms).ok())
-}
-
-/// Commands that can be split by key, and how their results are combined.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Split {
-    Counts,
-    Reads,
-    Stores,
-}
-
-impl Split {
-    /// Returns how to combine the replies to the pieces.
-    pub fn merge(self, pieces: &[Piece]) -> Merge {
-        match self {
-            Split::Counts => Merge::Sum,
-            Split::Stores => Merge::Ok,
-            Split::Reads => Merge::Order(pieces.iter().map(|piece| piece.keys.clone()).collect()),
-        }
-    }
-}
-
-pub(super) fn splittable(name: &str) -> Option<Split> {
-    match name {
-        "del" | "unlink" | "exists" | "touch" => Some(Split::Counts),
-        "mget" => Some(Split::Reads),
-        "mset" => Some(Split::Stores),
-        _ => None,
-    }
-}
-
-/// The part of a command for one shard.
-pub(super) struct Piece {
-    pub shard: u32,
-    pub args: Vec<Bytes>,
-    /// Positions of its keys among all keys of the command.
-    pub keys: Vec<usize>,
-    bytes: usize,
-}
-
-/// Splits a command into one piece for each shard, which executes it atomically. `slots` are those of the keys.
-///
-/// # Errors
-/// The error for the client if a shard would refuse its piece. It is found here, so that no other shard executes its own.
-pub(super) fn pieces(
-    kind: Split,
-    args: &[Bytes],
-    slots: &[u16],
-    node: &dyn Node,
-) -> Result<Vec<Piece>, Value> {
-    if kind == Split::Stores && args.len().is_multiple_of(2) {
-        return Err(Value::error("ERR wrong number of arguments for 'mset' command"));
-    }
-    let step = if kind == Split::Stores { 2 } else { 1 };
-    let (key_bytes_max, value_bytes_max) = (node.key_bytes_max(), node.value_bytes_max());
-    let bytes_max = key_bytes_max + value_bytes_max;
-    let mut pieces: Vec<Piece> = Vec::new();
-    for (position, (slot, added)) in slots.iter().zip(args[1..].chunks(step)).enumerate() {
-        let shard = node.shard_of_slot(*slot);
-        let at = pieces.iter().position(|piece| piece.shard == shard).unwrap_or_else(|| {
-            let (args, bytes) = (vec![args[0].clone()], LENGTH_BYTES + args[0].len());
-            pieces.push(Piece { shard, args, keys: Vec::new(), bytes });
-            pieces.len() - 1
-        });
-        let piece = &mut pieces[at];
-        piece.args.extend_from_slice(added);
-        piece.keys.push(position);
-        piece.bytes += added.iter().map(|arg| LENGTH_BYTES + arg.len()).sum::<usize>();
-        let error = if added[0].len() > key_bytes_max {
-            format!("ERR a key may have at most {key_bytes_max} bytes (limits.key_bytes_max)")
-        } else if added.get(1).is_some_and(|value| value.len() > value_bytes_max) {
-            format!("ERR a value may have at most {value_bytes_max} bytes (limits.value_bytes_max)")
-        } else if piece.bytes > bytes_max || piece.args.len() > usize_of(PROGRAM_ARGS_MAX) {
-            format!(
-                "ERR a command or transaction may have at most {PROGRAM_ARGS_MAX} arguments and {bytes_max} bytes for \
-                 one shard (limits.value_bytes_max and key_bytes_max); divide it"
-            )
-        } else {
-            continue;
-        };
-        return Err(Value::Error(error));
-    }
-    Ok(pieces)
 }
 
 fn wait(args: &[Bytes]) -> Result<Task, &'static str> {

@@ -6,7 +6,7 @@
 mod answers;
 mod blocking;
 mod connection;
-mod lanes;
+mod lane;
 mod lookups;
 mod record;
 mod refusals;
@@ -22,13 +22,13 @@ use bytes::BytesMut;
 use net::map::ClusterMap;
 use net::resp::DecoderLimits;
 
-use super::batch::Longest;
 use super::{Facts, Node, Registry};
 use crate::access::Guard;
 use crate::config::Address;
 use crate::driver::client_memory::Budget;
 use crate::driver::gateway::{Gateway, Mode};
 use crate::host;
+use crate::pipeline::Longest;
 use crate::width::usize_of;
 
 pub(crate) use connection::lifetime::{resume, serve};

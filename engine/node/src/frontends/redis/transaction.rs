@@ -1,6 +1,5 @@
 //! `MULTI`, `EXEC` and `DISCARD`. A transaction is one program on one slot, which checks the
-//! versions of the watched keys. On the plain port, one over several slots gets a [coordinator](crate::transaction).
-//! On the one-shard port, a transaction may use any keys of one database.
+//! versions of the watched keys. One over several slots or Redis databases gets a [coordinator](crate::transaction).
 
 mod rest;
 mod scripts;
@@ -9,24 +8,23 @@ use bytes::Bytes;
 use net::protocol::{PROGRAM_ARGS_MAX, ProgramCommand, Watched};
 use net::resp::{Value, Version};
 
-use super::action::{Action, SlotSet, Slots};
+use super::action::Action;
 use super::command_stats::Stage;
-use super::data::{ARGUMENT_BYTES, CROSS_SLOT, amendment, is_write, keyless_slot, slots_of, splittable};
+use super::data::{ARGUMENT_BYTES, CROSS_SLOT, amendment, is_write, slots_of};
 use super::session::{Node, Session, integer, is_about_scripts, is_subscription};
 use super::watch::Watches;
 use crate::access::User;
 use crate::access::permission::Checked;
-use crate::machine::directive::{self, Space};
+use crate::machine::directive::Space;
 use crate::machine::names;
-use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{CommandFlags, CommandSpec};
-use crate::transaction::ONE_SLOT_NEEDED;
+use crate::machine::redis::{NAMESPACES, OTHER_DATABASE};
+use crate::machine::transaction::{has_patterns, lists_keys};
+use crate::transaction::{ONE_DATABASE_NEEDED, ONE_SLOT_NEEDED, Transfer, is_splittable, message_slot};
 pub(super) use rest::Rest;
 pub(super) use scripts::is_flush_mode;
 
 const SEVERAL_SLOTS: &str = "CROSSSLOT Keys in the transaction don't hash to the same slot";
-const ONE_DATABASE_NEEDED: &str = "ERR a transaction and its watched keys must use one database on this port, because each \
-                                   database has its own shard";
 /// Not null: a pool may give the connection to a caller that has watched nothing, and so does not expect a conflict.
 const WATCH_FAILED: &str = "EXECABORT Transaction discarded because of: an earlier WATCH of this connection has failed; \
                             repeat the transaction from its start";
@@ -127,9 +125,14 @@ impl Session {
         if is_subscription(spec) || is_never_queued(&spec.name) {
             return self.reject("ERR Command not allowed inside a transaction".to_owned());
         }
-        let slots = slots_of(spec, &args);
+        let selected = self.transaction.as_ref().and_then(|it| it.selected).unwrap_or(self.namespace);
+        if self.space == Space::OneShard && Transfer::of(selected, &args).is_some() {
+            return self.reject(OTHER_DATABASE.to_owned());
+        }
+        // Only the cluster port has more to check.
+        let slots = if self.cluster { slots_of(spec, &args) } else { Vec::new() };
         if let Some(&slot) = slots.first() {
-            if self.cluster && slots.iter().any(|other| *other != slot) {
+            if slots.iter().any(|other| *other != slot) {
                 return self.reject(CROSS_SLOT.to_owned());
             }
             let may_write = is_write(spec) || (is_about_scripts(spec) && !spec.name.ends_with("_ro"));
@@ -185,23 +188,36 @@ impl Session {
         }
         let mut slots = self.owner_slots(&transaction);
         slots.extend(watched.iter().map(|it| self.space.owner_slot(it.namespace, &it.key)));
-        if slots.iter().all(|slot| *slot == slots[0]) {
-            return self.execute(transaction, watched, slots.first().copied().map(Slots::One), node);
-        }
-        if self.space == Space::OneShard {
-            return Value::error(ONE_DATABASE_NEEDED).into();
+        if !spans_slots(&slots) {
+            return self.execute(transaction, watched, slots.first().map(|slot| (*slot, false)), node);
         }
         let mut for_shards =
             transaction.commands.iter().filter(|(spec, _)| self.place_of(spec) == Place::Shard);
+        if self.space == Space::OneShard {
+            let uses_any_key =
+                |(spec, args): &&Queued| is_about_scripts(spec) || has_patterns(args) || lists_keys(args);
+            return match for_shards.find(uses_any_key) {
+                Some((spec, _)) => {
+                    let name = if transaction.has_scripts || !is_about_scripts(spec) {
+                        &spec.name
+                    } else {
+                        "flushdb"
+                    };
+                    Value::Error(format!(
+                        "EXECABORT Transaction discarded because of: '{name}' {ONE_DATABASE_NEEDED}"
+                    ))
+                    .into()
+                }
+                None => self.execute(transaction, watched, Some((slots[0], true)), node),
+            };
+        }
         let why = match for_shards.find(|(spec, args)| needs_one_slot(spec, args)) {
             _ if self.cluster => "give them a common {hash tag}".to_owned(),
             Some((spec, _)) if is_about_scripts(spec) => format!("'{}' {ONE_SLOT_NEEDED}", spec.name),
             Some((spec, _)) => {
                 format!("'{}' needs its keys in one slot; give them a common {{hash tag}}", spec.name)
             }
-            None => {
-                return self.execute(transaction, watched, Some(Slots::Many(SlotSet::new(slots))), node);
-            }
+            None => return self.execute(transaction, watched, Some((slots[0], true)), node),
         };
         Value::error(format!("{SEVERAL_SLOTS}; {why}. Or use {}", self.one_shard_advice())).into()
     }
@@ -253,19 +269,15 @@ impl Session {
         slots
     }
 
-    /// Executes a transaction whose keys, if it has any, belong to these `slots`.
+    /// Executes a transaction. If it has keys, `place` has one of their owner slots, and true if they have others too.
     fn execute(
         &mut self,
         transaction: Transaction,
         watched: Vec<Watched>,
-        slots: Option<Slots>,
+        place: Option<(u16, bool)>,
         node: &dyn Node,
     ) -> Action {
-        let (mut slot, spans) = match slots {
-            Some(Slots::Many(all)) => (all.iter().last(), Some(all)),
-            Some(Slots::One(slot) | Slots::Key(slot, _)) => (Some(slot), None),
-            None => (None, None),
-        };
+        let (mut slot, mut spans) = (place.map(|it| it.0), place.is_some_and(|it| it.1));
         let (mut program, mut amendments) = (Vec::new(), Vec::new());
         let mut parts = Vec::with_capacity(transaction.commands.len());
         let (mut namespace, mut version) = (self.namespace, self.version);
@@ -273,9 +285,10 @@ impl Session {
         for (spec, args) in transaction.commands {
             if self.place_of(spec) == Place::Shard {
                 // A read lists the keys of the newest state, not of its view. Only the log makes that atomic.
-                write |= is_write(spec) || matches!(&spec.name[..], "keys" | "scan" | "dbsize" | "randomkey");
+                write |= is_write(spec) || (!spec.has_keys() && lists_keys(&args));
                 has_script |= is_about_scripts(spec);
-                slot.get_or_insert_with(|| keyless_slot(spec, &args));
+                let own = *slot.get_or_insert_with(|| message_slot(self.space, namespace));
+                spans |= spec.name == "publish" && own != message_slot(self.space, namespace);
                 amendments.extend(amendment(spec, &args, version, node).map(|it| (parts.len(), it)));
                 program.push(ProgramCommand { namespace, args });
                 parts.push(None);
@@ -288,19 +301,18 @@ impl Session {
         if let Some(error) = rest.exceeded.take().filter(|_| write || has_script) {
             return error.into();
         }
-        // A transaction runs alone on its connection if it has a rest, or spans several slots.
-        self.rest = (!rest.is_empty() || spans.is_some()).then(|| Box::new(rest));
+        self.rest = (!rest.is_empty()).then(|| Box::new(rest));
         let Some(slot) = slot else { return Action::Execute(None, parts, Vec::new()) };
         if program.is_empty() {
             // The shard must still check the watched keys. The reply of this additional command is ignored.
             let Watched { namespace, key, .. } = &watched[0];
             program.push(ProgramCommand { namespace: *namespace, args: version_of(key) });
         }
-        if spans.is_some() {
-            program.insert(0, directive::new(directive::TRANSACTION, []));
-        }
-        let (write, slots) = (write || spans.is_some(), spans.map_or(Slots::One(slot), Slots::Many));
-        let call = self.program(program, watched, write, slot, slots, node);
+        // A command that may use any key of its slot cannot have a coordinator, so its messages stay in its shard.
+        let spans = spans
+            && (place.is_some_and(|it| it.1)
+                || !(has_script || program.iter().any(|it| has_patterns(&it.args))));
+        let call = self.program(program, watched, write, (slot, spans), node);
         let call = if has_script { self.scripted(call, transaction.has_scripts) } else { call };
         Action::Execute(Some(call), parts, amendments)
     }
@@ -312,7 +324,7 @@ fn spans_slots(slots: &[u16]) -> bool {
 
 /// True for a script, and for a command that needs keys of several slots at once.
 fn needs_one_slot(spec: &CommandSpec, args: &[Bytes]) -> bool {
-    is_about_scripts(spec) || (splittable(&spec.name).is_none() && spans_slots(&slots_of(spec, args)))
+    is_about_scripts(spec) || (!is_splittable(&spec.name) && spans_slots(&slots_of(spec, args)))
 }
 
 /// Copies an argument that the session keeps. A slice would keep the whole receive buffer alive, which may be mostly the

@@ -10,7 +10,7 @@ use net::protocol::{ProgramCommand, Watched};
 use net::resp::Value;
 use net::slot::slot_of;
 
-use super::action::{Action, Call, SlotSet, Slots};
+use super::action::Action;
 use super::data::CROSS_SLOT;
 use super::session::{Node, Session};
 use super::transaction::{ARGS_MAX, detached};
@@ -19,9 +19,6 @@ use crate::machine::names;
 /// Bytes that a watched key takes in a log entry, and in memory, in addition to its own.
 const LOGGED_BYTES: usize = 20;
 const HELD_BYTES: usize = 96;
-/// Up to this number, each key has a call of its own, which no split can refuse. More keys share their calls, to save memory.
-const SINGLE_KEYS_MAX: usize = 1024;
-const CALL_KEYS_MAX: usize = 256;
 
 /// The watched keys of a session.
 #[derive(Debug, Default)]
@@ -82,24 +79,16 @@ impl Session {
         if new.is_empty() {
             return Value::OK.into();
         }
-        let mut keys = Vec::from_iter(new.into_iter().map(|key| (self.owner_slot(key), detached(key))));
-        keys.sort_by_key(|(slot, _)| *slot);
-        let keys_max = if keys.len() > SINGLE_KEYS_MAX { CALL_KEYS_MAX } else { 1 };
-        let of_shards = keys.chunk_by(|one, next| node.shard_of_slot(one.0) == node.shard_of_slot(next.0));
-        let calls = of_shards.flat_map(|keys| keys.chunks(keys_max)).map(|keys| self.versions_of(keys, node));
-        Action::Watch(calls.collect(), keys.into_iter().map(|(_, key)| (namespace, key)).collect())
-    }
-
-    /// Returns the call for the versions of some keys of one shard, which are given with their slots.
-    fn versions_of(&self, keys: &[(u16, Bytes)], node: &dyn Node) -> Call {
-        let command = |(_, key): &(u16, Bytes)| ProgramCommand {
-            namespace: self.namespace,
-            args: vec![Bytes::from(names::WATCH), key.clone()],
+        let keys = Vec::from_iter(new.into_iter().map(|key| (namespace, detached(key))));
+        let slot = self.owner_slot(&keys[0].1);
+        let spans = keys.iter().any(|(_, key)| self.owner_slot(key) != slot);
+        let command = |(_, key): &(u8, Bytes)| ProgramCommand {
+            namespace,
+            args: vec![names::WATCH.into(), key.clone()],
         };
-        let slots = match keys {
-            [(slot, key)] => Slots::Key(*slot, key.clone()),
-            _ => Slots::Many(SlotSet::new(keys.iter().map(|(slot, _)| *slot).collect())),
-        };
-        self.program(keys.iter().map(command).collect(), Vec::new(), false, keys[0].0, slots, node)
+        Action::Watch(
+            self.program(keys.iter().map(command).collect(), Vec::new(), false, (slot, spans), node),
+            keys,
+        )
     }
 }

@@ -45,9 +45,6 @@ struct Findings {
     spanning: BTreeSet<String>,
     #[serde(skip)]
     modules: BTreeSet<String>,
-    /// True if the server has executed `MOVE`.
-    #[serde(skip)]
-    has_moved: bool,
 }
 
 /// Returns the number in `name=5` among the fields of a line of `INFO`.
@@ -78,7 +75,6 @@ impl Findings {
                 }
             }
         }
-        self.has_moved |= field(info.text("cmdstat_move"), "calls") > 0;
         // This check has sent commands itself.
         if !info.0.keys().any(|name| name.starts_with("cmdstat_")) {
             self.advice.insert("the server hides its statistics, so the commands of the application are not checked; run its tests against `ringkv demo`".into());
@@ -154,9 +150,6 @@ impl Findings {
 
     /// Adds what depends on the options of the copy.
     fn note_options(&mut self, is_cluster: bool, scope: Scope) {
-        if self.has_moved && !scope.is_sharded {
-            self.obstacles.insert("the server has executed MOVE, which the Redis port refuses".into());
-        }
         let listed = |names: &BTreeSet<String>| Vec::from_iter(names.iter().map(String::as_str)).join(", ");
         if !self.modules.is_empty() && !scope.skips_module_data {
             self.advice.insert(format!(

@@ -10,9 +10,9 @@ use raft::Term;
 use super::Turn;
 use super::latch::{Job, Latch};
 use crate::convert::LOCKED;
+use crate::core::requests::lock_waits::scripted_slots;
 use crate::core::{OVERLOADED, Origin};
-use crate::machine::directive::Space;
-use crate::scripting::{Conditions, Control, PROVISIONAL, Permit, Task, request};
+use crate::scripting::{Conditions, Control, PROVISIONAL, Permit, Task};
 use crate::width::{u64_of, usize_of};
 
 /// What the tasks of all shards share.
@@ -113,10 +113,7 @@ impl Latch {
         );
         // A new leader learns of locks only now.
         let locks = &turn.shards.replica(shard).locks;
-        let is_locked = |job: &mut Job| {
-            Space::of(&job.program) == Space::Sharded
-                && request::slots(&job.program).any(|slot| locks.has_slot(slot))
-        };
+        let is_locked = |job: &mut Job| scripted_slots(&job.program).any(|slot| locks.has_slot(slot));
         if !locks.is_empty() {
             for job in Vec::from_iter(self.batch.extract_if(.., is_locked)) {
                 self.answer(&job, Err(Refusal::Unavailable { why: LOCKED.to_owned() }), turn);

@@ -10,7 +10,7 @@ use net::slot::slot_of;
 
 use super::*;
 use crate::frontends::redis::action::Scan;
-use crate::frontends::redis::{Call, Merge, Shape};
+use crate::pipeline::{Call, Shape};
 
 /// Node 1 of a cluster of two; it leads the lower half of the slots.
 struct Fake {
@@ -191,25 +191,26 @@ fn the_most_frequent_commands_need_no_program() {
     for line in ["SET bar 1 NX", "SET bar 1 EX 0", "SET bar 1 EX x", "SET bar 1 KEEPTTL", "INCR bar"] {
         let Action::Call(call) = client.say(line) else { panic!("{line}") };
         let Op::Execute { consistency: Access::Write(_), .. } = call.op else { panic!("{line}") };
-        assert!(call.touches.write);
+        assert!(call.writes);
     }
 }
 
 #[test]
-fn multi_key_commands_are_split_by_shard() {
+fn multi_key_commands_are_transactions() {
     let mut client = Client::plain();
-    let Action::Calls(calls, merge) = client.say("MGET foo bar foo") else { panic!() };
-    assert_eq!(merge, Merge::Order(vec![vec![0, 2], vec![1]]));
-    assert_eq!(calls.iter().map(|call| call.shard).collect::<Vec<_>>(), [2, 1]);
-    let Action::Calls(calls, Merge::Ok) = client.say("MSET foo 1 bar 2") else { panic!() };
-    let Op::Execute { program, .. } = &calls[1].op else { panic!() };
-    assert_eq!(program.commands[0].args, ["MSET", "bar", "2"]);
-    assert!(matches!(client.say("DEL foo bar"), Action::Calls(_, Merge::Sum)));
-    assert!(matches!(client.say("DEL {a}foo {a}bar"), Action::Call(_)));
+    for (line, spans) in [
+        ("MGET foo bar foo", true),
+        ("MSET foo 1 bar 2", true),
+        ("DEL foo bar", true),
+        ("DEL {a}foo {a}bar", false),
+    ] {
+        let Action::Call(call) = client.say(line) else { panic!("{line}") };
+        let found = (call.spans, crate::machine::directive::is_transaction(&call.op), call.writes);
+        assert_eq!(found, (spans, spans, !line.starts_with("MGET")), "{line}");
+    }
     assert!(client.error("MSETNX foo 1 bar 2").starts_with("CROSSSLOT"));
     assert!(client.error("RENAME foo bar").starts_with("CROSSSLOT"));
     assert!(Client::new(true, None).error("MGET foo bar").starts_with("CROSSSLOT"));
-    assert_eq!(client.error("MSET foo 1 bar"), "ERR wrong number of arguments for 'mset' command");
 }
 
 #[test]
@@ -307,23 +308,6 @@ fn every_command_is_accepted_or_refused_with_any_number_of_arguments() {
             }
         }
     }
-}
-
-#[test]
-fn each_shard_gets_one_piece_or_the_command_is_refused() {
-    let mut client = Client::plain();
-    let pairs = |count: usize| String::from_iter((0..count).map(|number| format!(" {{foo}}{number} 1")));
-    assert!(matches!(client.say(&format!("MSET{}", pairs(20_000))), Action::Call(_)));
-    let Action::Calls(calls, Merge::Ok) = client.say(&format!("MSET bar 1{}", pairs(65_535))) else {
-        panic!()
-    };
-    assert_eq!(calls.len(), 2);
-    assert!(client.error(&format!("MSET bar 1{}", pairs(65_536))).contains("131072 arguments"));
-    let long = "x".repeat(3 << 20);
-    let line = format!("MSET bar {long} foo {long} {{foo}}1 {long}");
-    assert!(matches!(client.say(&line), Action::Calls(calls, _) if calls.len() == 2));
-    assert!(client.error(&format!("{line} {{foo}}2 {long}")).contains("8454144 bytes"));
-    assert!(client.error(&format!("DEL bar foo {long}")).contains("limits.key_bytes_max"));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! One Redis connection.
 //!
-//! **Order.** Replies are sent in the order of the commands. The commands of one shard take effect in their
-//! order (`lanes`). A command with several steps waits for all earlier ones, and all later ones wait for it.
+//! **Order.** Replies are sent in the order of the commands. Commands take effect in their
+//! order (`lane`). A command with several steps waits for all earlier ones, and all later ones wait for it.
 //! After a failure, later commands are refused (`stopping`).
 //!
 //! A short read with no earlier command in progress is answered as it is parsed, if its data are in this core's memory.
@@ -37,13 +37,14 @@ use net::resp::{RequestDecoder, Value, Version};
 use net::transport::Socket;
 
 use super::answers::{Answered, stops_pipeline};
-use super::lanes::{KEPT_ENTRIES, Lanes};
+use super::lane::Lane;
 use super::wait::{self, Written};
 use super::work::Work;
 use super::{RedisServer, tasks, wall_us};
 use crate::blocking::Habit;
 use crate::driver::BatchTime;
 use crate::driver::client_memory::{Account, SCARCE_BYTES_MAX};
+use crate::driver::gateway::SLICED_BYTES_MAX;
 use crate::frontends::redis::command_stats::Trace;
 use crate::frontends::redis::{Action, Call, Finish, Node, Session, Task};
 use crate::width::u64_of;
@@ -57,8 +58,8 @@ const UNDER_WAY_BYTES_MAX: usize = 4 << 20;
 /// Memory of a command in progress, and of each argument, in addition to the bytes of the arguments.
 const COMMAND_BYTES: usize = 256;
 const ARGUMENT_BYTES: usize = 48;
-/// Memory of each further call of a command.
-const CALL_BYTES: usize = 512;
+/// Number of entries for which an empty queue keeps its memory.
+const KEPT_ENTRIES: usize = 8;
 /// Number of commands that one wake-up may start before other tasks run.
 const STARTED_MAX: usize = 128;
 /// Number of reads from the socket in one wake-up.
@@ -93,7 +94,7 @@ struct Connection {
     held_bytes: usize,
     /// Size of the reply that a task has built so far.
     built_bytes: Rc<Cell<usize>>,
-    lanes: Lanes,
+    lane: Lane,
     written: Written,
     /// The next command, which waits for earlier ones.
     waiting: Option<Decided>,
@@ -146,8 +147,8 @@ struct Decided {
 
 struct Entry {
     work: Work,
-    /// Number of its calls in the lanes.
-    calls: usize,
+    /// True until the reply of its call is taken from the lane.
+    has_call: bool,
     silent: bool,
     version: Version,
     bytes: usize,
@@ -164,7 +165,7 @@ impl Connection {
             memory: Rc::new(server.budget.open("redis", stream.peer_address())),
             is_scarce: false,
             woken_us: None,
-            lanes: Lanes::new(server.clone(), RedisServer::mode(session.is_cluster())),
+            lane: Lane::new(server.clone()),
             session,
             cores: server.gateway.mesh().cores(),
             affinity: moving::Affinity::default(),
@@ -209,15 +210,13 @@ impl Connection {
         }
         self.is_scarce = self.memory.is_scarce();
         self.woken_us = None;
-        self.lanes.receive(cx);
+        self.lane.receive(cx);
         self.collect(cx);
         // All commands that have arrived are queued first, so that they share their requests.
         let (commands, is_blocked) = self.take_commands(cx);
-        let room = self.output_room();
-        let needed = self.under_way.front().filter(|_| room > 0).map_or(0, |entry| entry.calls);
         // After so many commands, the task runs again at once.
-        if commands < STARTED_MAX || self.input.is_empty() || self.lanes.have_full_batch() {
-            self.lanes.send(cx, room, needed);
+        if commands < STARTED_MAX || self.input.is_empty() || self.lane.pipeline.has_full_batch() {
+            self.lane.send(cx, self.output_room());
         }
         let has_notices =
             (self.tracked.is_some() || self.session.row.notices.has_any()) && self.poll_notices();
@@ -227,7 +226,7 @@ impl Connection {
         let was_full = has_more || self.output_room() == 0;
         let keeps_replies = self.stopping.is_some() && self.poll_stopping(cx);
         let has_sent = !keeps_replies && self.flush(cx);
-        let waited_for_room = is_blocked || was_full || self.lanes.lacks_room();
+        let waited_for_room = is_blocked || was_full || self.lane.pipeline.lacks_room();
         if waited_for_room && (has_collected || has_sent) {
             cx.waker().wake_by_ref();
         }
@@ -253,16 +252,16 @@ impl Connection {
         self.release_input();
         if self.under_way.is_empty() {
             self.under_way.shrink_to(KEPT_ENTRIES);
-            self.lanes.shrink();
+            self.lane.pipeline.shrink_to(KEPT_ENTRIES);
         }
         // Replies wait for a slow client, or behind a command whose shard has no leader.
-        if self.output_room() == 0 || self.lanes.reply_bytes() > SCARCE_BYTES_MAX {
-            self.lanes.detach_replies();
+        if self.output_room() == 0 || self.lane.pipeline.reply_bytes() > SCARCE_BYTES_MAX {
+            self.lane.pipeline.detach_replies(SLICED_BYTES_MAX);
         }
         let received = self.input_bytes + self.ahead.memory_bytes() + self.decoder.memory_bytes();
         let waiting = self.waiting.as_ref().map_or(0, |decided| decided.bytes);
         let started = self.held_bytes + self.session.held_bytes();
-        let replies = self.built_bytes.get() + self.lanes.reply_bytes() + self.output.memory_bytes();
+        let replies = self.built_bytes.get() + self.lane.pipeline.reply_bytes() + self.output.memory_bytes();
         let messages = self.subscribed.as_ref().map_or(0, |it| it.bytes() + self.session.subscriber.bytes());
         let is_tracking = self.tracked.is_some() || self.session.row.notices.has_any();
         let messages = messages + if is_tracking { self.tracking_bytes() } else { 0 };
@@ -403,10 +402,8 @@ impl Connection {
             // Such a reply, as that of `PING` on a node that is down, is a failure like that of a task.
             Action::Reply(reply) if stops_pipeline(reply) => self.under_way.is_empty() || self.is_stopped(),
             Action::Execute(..) if self.session.rest.is_some() => self.under_way.is_empty(),
-            Action::Reply(_) | Action::Close(_) | Action::Cut | Action::Execute(None, ..) => true,
-            Action::Call(_) | Action::Amended(..) | Action::Calls(..) | Action::Execute(Some(_), ..) => {
-                self.lanes.admits()
-            }
+            Action::Reply(_) | Action::Close(_) | Action::Cut => true,
+            Action::Call(_) | Action::Amended(..) | Action::Execute(..) => true,
             Action::PubSub(change) => self.under_way.is_empty() && !self.needs_last_messages(change),
             _ => self.under_way.is_empty(),
         }
@@ -414,12 +411,12 @@ impl Connection {
 
     fn begin(&mut self, cx: &mut Context<'_>, decided: Decided, time: &BatchTime) {
         let Decided { action, mut silent, version, bytes } = decided;
-        let (work, calls) = match action {
+        let (work, has_call) = match action {
             Action::Call(call) if self.under_way.is_empty() && matches!(call.op, Op::Get { .. }) => {
                 self.note_shard(call.shard);
-                match self.lanes.read_or_push(cx, time, call) {
+                match self.lane.read_or_push(cx, time, call) {
                     Some(reply) => return self.answer_read(reply, silent, version),
-                    None => (Work::Call, 1),
+                    None => (Work::Call, true),
                 }
             }
             Action::Read(spec) => {
@@ -439,44 +436,43 @@ impl Connection {
                 self.begin_action(action)
             }
         };
-        let bytes = COMMAND_BYTES + bytes + work.bytes() + calls.saturating_sub(1) * CALL_BYTES;
+        let bytes = COMMAND_BYTES + bytes + work.bytes();
         self.held_bytes += bytes;
         if self.session.is_ending {
             self.phase = Phase::Closing;
         }
         // No command is parsed while another one waits, so the session still has the trace of this one.
         let (trace, begun_us) = (std::mem::take(&mut self.session.trace), self.parsed_us);
-        self.under_way.push_back(Entry { work, calls, silent, version, bytes, trace, begun_us });
+        self.under_way.push_back(Entry { work, has_call, silent, version, bytes, trace, begun_us });
     }
 
-    /// Starts an action. Returns its work, and the number of its calls.
+    /// Starts an action. Returns its work, and true if it has a call.
     #[inline]
-    fn begin_action(&mut self, action: Action) -> (Work, usize) {
+    fn begin_action(&mut self, action: Action) -> (Work, bool) {
         match action {
             Action::Reply(value) => {
                 self.alone = stops_pipeline(&value) && !self.is_stopped();
-                (Work::Reply(value), 0)
+                (Work::Reply(value), false)
             }
             Action::Close(value) => {
                 self.has_quit = !matches!(value, Value::Error(_)) && self.session.is_authenticated();
                 self.phase = Phase::Closing;
-                (Work::Reply(value), 0)
+                (Work::Reply(value), false)
             }
             Action::Cut => {
                 self.phase = Phase::Closing;
-                (Work::Reply(Value::Null), 0)
+                (Work::Reply(Value::Null), false)
             }
-            Action::Call(call) => (Work::Call, self.push([call])),
+            Action::Call(call) => (Work::Call, self.push(call)),
             Action::Amended(call, amendment) => {
-                (Work::Call.finished(Finish::One(amendment)), self.push([call]))
+                (Work::Call.finished(Finish::One(amendment)), self.push(call))
             }
             Action::Read(_) | Action::Later(..) => {
                 unreachable!("it is answered at once, or becomes another action")
             }
-            Action::Calls(calls, merge) => (Work::Calls(merge), self.push(calls)),
-            Action::Watch(calls, keys) => {
+            Action::Watch(call, keys) => {
                 self.alone = true;
-                (Work::Watch(keys), self.push(calls))
+                (Work::Watch(keys), self.push(call))
             }
             Action::Execute(call, parts, amendments) => {
                 self.finishing = self.session.rest.take().map(|rest| transaction::Finishing::new(*rest));
@@ -484,35 +480,35 @@ impl Connection {
                 let work = Work::Execute(parts);
                 (
                     if amendments.is_empty() { work } else { work.finished(Finish::Each(amendments)) },
-                    self.push(call),
+                    call.is_some_and(|call| self.push(call)),
                 )
             }
             Action::Task(task) => {
                 self.alone = true;
-                (Work::Task(self.task(task)), 0)
+                (Work::Task(self.task(task)), false)
             }
             // These two get their replies in `collect`.
             Action::Block(block) => {
                 self.alone = true;
-                (Work::Reply(self.begin_blocking(block).unwrap_or(Value::Null)), 0)
+                (Work::Reply(self.begin_blocking(block).unwrap_or(Value::Null)), false)
             }
             Action::PubSub(change) => {
                 self.alone = true;
-                (Work::Reply(self.begin_change(change).unwrap_or(Value::Null)), 0)
+                (Work::Reply(self.begin_change(change).unwrap_or(Value::Null)), false)
             }
         }
     }
 
-    /// Queues the calls of a command, and returns their number.
-    fn push(&mut self, calls: impl IntoIterator<Item = Call>) -> usize {
-        let mut count = 0;
-        for call in calls {
-            self.written.note(&call.touches);
-            self.note_shard(call.shard);
-            self.lanes.push(call);
-            count += 1;
+    /// Queues the call of a command, and returns true.
+    fn push(&mut self, call: Call) -> bool {
+        match (call.writes, call.spans) {
+            (false, _) => {}
+            (true, false) => self.written.note(call.slot),
+            (true, true) => self.written.note_all(),
         }
-        count
+        self.note_shard(call.shard);
+        self.lane.push(call);
+        true
     }
 
     fn task(&mut self, task: Task) -> Pin<Box<dyn Future<Output = Value>>> {
@@ -530,10 +526,14 @@ impl Connection {
                 ))
             }
             Task::Keyless(call) => {
-                if call.touches.write {
+                if call.writes {
                     self.written.note_all();
                 }
-                Box::pin(tasks::scripts::run_keyless(server, *call, self.lanes.receipts.clone()))
+                Box::pin(tasks::scripts::run_keyless(server, *call, self.lane.receipts.clone()))
+            }
+            Task::Transfer(transfer) => {
+                self.written.note_all();
+                Box::pin(tasks::transfer::run(server, *transfer, self.lane.receipts.clone()))
             }
             task => {
                 if task.writes() {
@@ -566,8 +566,11 @@ impl Connection {
             && self.output_room() > 0
             && let Some(entry) = self.under_way.front_mut()
         {
-            let Some(replies) = self.lanes.take(entry.calls) else { break };
-            let Poll::Ready(reply) = entry.work.poll(cx, replies, &mut self.session) else { break };
+            let reply = if entry.has_call { self.lane.pipeline.take() } else { None };
+            if entry.has_call && reply.is_none() {
+                break;
+            }
+            let Poll::Ready(reply) = entry.work.poll(cx, reply, &mut self.session) else { break };
             let entry = self.under_way.pop_front().expect("just looked at");
             self.ended += 1;
             self.held_bytes -= entry.bytes;
@@ -576,7 +579,7 @@ impl Connection {
             if let Some(word) = reply.error_word() {
                 self.server.registry().note_error(word);
             }
-            if self.has_failed(&reply) {
+            if matches!(&reply, Answered::Value(value) if stops_pipeline(value)) {
                 self.on_failure(cx, entry.silent || !self.under_way.is_empty());
             }
             let now_us = *now_us.get_or_insert_with(|| self.server.now_us());

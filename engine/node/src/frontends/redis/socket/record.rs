@@ -16,15 +16,14 @@ use crate::width::u64_of;
 /// of them would make it worse.
 const LOGGED_PER_S_MAX: u32 = 1000;
 /// Errors that say that a command was not executed.
-const REJECTIONS: [&str; 6] = ["MOVED", "CROSSSLOT", "CLUSTERDOWN", "TRYAGAIN", "PARTIAL", "OOM"];
+const REJECTIONS: [&str; 5] = ["MOVED", "CROSSSLOT", "CLUSTERDOWN", "TRYAGAIN", "OOM"];
 /// The reasons of errors, by the beginning of their text. All other errors are those of invalid commands.
-const REASONS: [(&str, Reason); 12] = [
+const REASONS: [(&str, Reason); 11] = [
     ("MOVED", Reason::Redirected),
     ("TRYAGAIN", Reason::Busy),
     ("BUSY ", Reason::Busy),
     ("CLUSTERDOWN no answer in time", Reason::Timeout),
     ("CLUSTERDOWN", Reason::Unavailable),
-    ("PARTIAL", Reason::Unavailable),
     ("INDETERMINATE", Reason::Timeout),
     ("OOM", Reason::DiskFull),
     ("NOAUTH", Reason::Denied),

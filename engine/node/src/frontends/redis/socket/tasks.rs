@@ -7,6 +7,7 @@ mod keyspace;
 mod prefixed;
 mod readiness;
 pub(super) mod scripts;
+pub(super) mod transfer;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -93,7 +94,9 @@ pub(super) async fn run(
         Task::Flush { namespace } => Ok(tasks.flush(namespace).await),
         Task::Keyspace { text } => tasks.keyspace(Space::Sharded, text).await,
         Task::Users(ops) => tasks.change_users(ops, user).await,
-        Task::Wait { .. } | Task::Keyless(_) => unreachable!("the connection knows what it has written"),
+        Task::Wait { .. } | Task::Keyless(_) | Task::Transfer(_) => {
+            unreachable!("the connection knows what it has written")
+        }
         Task::Sleep { ms } => {
             glommio::timer::sleep(Duration::from_millis(ms)).await;
             Ok(Value::OK)

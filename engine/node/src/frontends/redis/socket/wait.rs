@@ -15,9 +15,8 @@ use net::resp::Value;
 use super::RedisServer;
 use crate::driver::executor::within;
 use crate::driver::gateway::Mode;
-use crate::frontends::redis::action::Slots;
+use crate::frontends::redis::Node;
 use crate::frontends::redis::values::number;
-use crate::frontends::redis::{Node, Touches};
 
 /// Number of slots that are remembered. If a connection has written to more, all shards are queried.
 const SLOTS_MAX: usize = 64;
@@ -33,14 +32,10 @@ pub(super) struct Written {
 }
 
 impl Written {
-    /// Notes the keys that a command writes.
-    pub fn note(&mut self, touched: &Touches) {
-        if !touched.write || self.is_everywhere {
-            return;
-        }
-        match &touched.slots {
-            Slots::Key(slot, _) | Slots::One(slot) => drop(self.slots.insert(*slot)),
-            Slots::Many(slots) => self.slots.extend(slots.iter()),
+    /// Notes a write of one slot.
+    pub fn note(&mut self, slot: u16) {
+        if !self.is_everywhere {
+            self.slots.insert(slot);
         }
         if self.slots.len() > SLOTS_MAX {
             self.note_all();
@@ -161,18 +156,13 @@ pub(super) fn is_gone(client: RawFd) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frontends::redis::action::SlotSet;
 
     #[test]
     fn written_slots_are_remembered_up_to_a_limit() {
         let mut written = Written::default();
-        let touches = |write, slots| Touches { write, slots };
-        written.note(&touches(false, Slots::One(5)));
-        assert!(written.slots.is_empty() && !written.is_everywhere, "reads leave nothing behind");
-        written.note(&touches(true, Slots::One(5)));
-        written.note(&touches(true, Slots::Many(SlotSet::new(vec![5, 6]))));
+        [5, 6, 5].into_iter().for_each(|slot| written.note(slot));
         assert_eq!(written.slots.iter().copied().collect::<Vec<u16>>(), [5, 6]);
-        written.note(&touches(true, Slots::Many(SlotSet::new((0..100).collect()))));
+        (0..100).for_each(|slot| written.note(slot));
         assert!(written.is_everywhere && written.slots.is_empty());
     }
 }

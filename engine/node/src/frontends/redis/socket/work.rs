@@ -7,15 +7,15 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use net::resp::Value;
 
-use super::answers::{Answered, executed, finished, merged, of_commands, unexpected};
+use super::answers::{Answered, executed, finished, unexpected};
 use crate::frontends::redis::values::value_bytes;
-use crate::frontends::redis::{Finish, Merge, Session};
+use crate::frontends::redis::{Finish, Session};
+use crate::pipeline::split;
 
-/// The way in which a command gets its reply from those of its calls.
+/// The way in which a command gets its reply from that of its call.
 pub(super) enum Work {
     Reply(Value),
     Call,
-    Calls(Merge),
     Watch(Vec<(u8, Bytes)>),
     Execute(Vec<Option<Value>>),
     /// The complete reply of a transaction, until it is taken.
@@ -37,33 +37,34 @@ impl Work {
             Work::Execute(parts) => parts.iter().flatten().map(value_bytes).sum(),
             Work::Answered(reply) => reply.as_ref().map_or(0, Answered::bytes),
             Work::Watch(keys) => keys.iter().map(|(_, key)| key.len()).sum(),
-            Work::Call | Work::Calls(_) | Work::Task(_) => 0,
+            Work::Call | Work::Task(_) => 0,
             Work::Finished(work, _) => work.bytes(),
         }
     }
 
-    /// Returns the reply of the command, given those of all its calls. Only a task, which has no calls,
+    /// Returns the reply of the command, given that of its call. Only a task, which has no call,
     /// may be pending.
     pub fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        mut replies: impl Iterator<Item = Answered>,
+        reply: Option<Answered>,
         session: &mut Session,
     ) -> Poll<Answered> {
         let value = match self {
             Work::Reply(value) => std::mem::replace(value, Value::Null),
-            Work::Call => return Poll::Ready(replies.next().expect("one call")),
-            Work::Calls(merge) => merged(merge, replies.map(Answered::into_value).collect()),
-            Work::Watch(keys) => watched(
-                replies.flat_map(of_commands).map(Answered::into_value),
-                std::mem::take(keys),
-                session,
-            ),
-            Work::Execute(parts) => return Poll::Ready(executed(std::mem::take(parts), replies.next())),
+            Work::Call => return Poll::Ready(reply.expect("it has a call")),
+            Work::Watch(keys) => {
+                let replies = match reply {
+                    Some(Answered::Written(all)) => split(all),
+                    error => error.into_iter().collect(),
+                };
+                watched(replies.into_iter().map(Answered::into_value), std::mem::take(keys), session)
+            }
+            Work::Execute(parts) => return Poll::Ready(executed(std::mem::take(parts), reply)),
             Work::Answered(reply) => return Poll::Ready(reply.take().expect("it is polled once")),
             Work::Task(task) => return task.as_mut().poll(cx).map(Answered::Value),
             Work::Finished(work, finish) => {
-                return work.poll(cx, replies, session).map(|reply| finished(finish, reply));
+                return work.poll(cx, reply, session).map(|reply| finished(finish, reply));
             }
         };
         Poll::Ready(Answered::Value(value))

@@ -4,7 +4,7 @@ use net::protocol::Program;
 
 use super::*;
 use crate::frontends::redis::action::Amendment;
-use crate::frontends::redis::batch::{self, Form, Longest, Plan, Planner};
+use crate::pipeline::{Longest, Outlook, Pipeline};
 
 pub(super) fn on(port: Port) -> Client {
     let mut client = Client::plain();
@@ -44,7 +44,7 @@ fn any_keys_go_to_the_slot_of_their_database() {
 }
 
 #[test]
-fn transaction_uses_one_database() {
+fn transaction_that_lists_keys_uses_one_database() {
     let mut client = on(Port::OneShard);
     for line in ["MULTI", "SELECT 1", "SET foo 1", "KEYS *", "DEL bar", "SELECT 2"] {
         client.reply(line);
@@ -54,7 +54,7 @@ fn transaction_uses_one_database() {
     for line in ["MULTI", "SET foo 1", "SELECT 3", "DBSIZE"] {
         client.reply(line);
     }
-    assert!(client.error("EXEC").contains("one database"));
+    assert!(client.error("EXEC").contains("must use no other"));
     assert_eq!(client.session.namespace, 2, "nothing was executed");
 }
 
@@ -74,7 +74,7 @@ fn replies_are_amended_also_in_a_transaction() {
         client.reply(line);
     }
     let Action::Execute(Some(call), _, amendments) = client.say("EXEC") else { panic!() };
-    assert!(call.touches.write && call.slot == slot_of(b"z"));
+    assert!(call.writes && call.spans, "the message goes into the log of another slot");
     let reshape = Amendment::Reshape(vec!["ZPOPMIN".into(), "z".into()]);
     assert_eq!(amendments, [(1, Amendment::Receivers(0)), (2, reshape)]);
     client.reply("HELLO 3");
@@ -85,12 +85,9 @@ fn replies_are_amended_also_in_a_transaction() {
 fn commands_that_arrive_together_become_one_program() {
     let mut client = on(Port::OneShard);
     let lines = ["PUBLISH news hi", "LPOP a 10", "HDEL b f", "SET c 1", "SORT a STORE d", "GET c"];
-    let calls = lines.map(|line| call(&mut client, line));
-    let longest = Longest { key_bytes: 1 << 10, value_bytes: 1 << 20 };
-    let planner = Planner { longest, reads_max: 9, reply_bytes: 1 };
-    let Plan::Request(count, Form::Marked) = planner.plan(calls.iter()) else { panic!() };
-    let mut op = batch::combine(calls[..count].iter());
-    batch::mark(&mut op);
+    let (mut pipeline, longest) = (Pipeline::default(), Longest { key_bytes: 1 << 10, value_bytes: 1 << 20 });
+    lines.into_iter().for_each(|line| pipeline.push(call(&mut client, line)));
+    let op = pipeline.next(&Outlook { longest, room: 1 << 20, serves: &|_, _| true }).unwrap().op;
     assert_eq!(summary(&op).1, "RINGKV.ONESHARD RINGKV.BATCH PUBLISH LPOP HDEL SET SORT");
 }
 

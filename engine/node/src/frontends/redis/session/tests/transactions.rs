@@ -44,11 +44,11 @@ fn exec_executes_nothing_after_a_failed_watch() {
 }
 
 #[test]
-fn watched_keys_are_bounded_and_share_calls() {
+fn watched_keys_are_bounded() {
     let mut client = Client::plain();
     let watch = |count, length| String::from_iter((0..count).map(|key| format!(" {key:0length$}")));
-    let Action::Watch(calls, keys) = client.say(&format!("WATCH{}", watch(100_000, 8))) else { panic!() };
-    assert!(calls.len() < 400 && keys.len() == 100_000);
+    let Action::Watch(call, keys) = client.say(&format!("WATCH{}", watch(100_000, 8))) else { panic!() };
+    assert!(call.spans && keys.len() == 100_000);
     for too_many in [watch(140_000, 8), watch(200, 60_000)] {
         assert!(client.error(&format!("WATCH{too_many}")).contains("watch fewer keys"));
         assert!(is_aborted(&exec(&mut client, &["SET bar 1"])));

@@ -14,8 +14,6 @@ use net::slot::slot_of;
 use super::{Connection, Phase, RedisServer, Work, wall_us};
 use crate::blocking::{Block, Habit, Interruption, Spread, Waiter};
 use crate::driver::client_memory::Reserving;
-use crate::frontends::redis::Touches;
-use crate::frontends::redis::action::Slots;
 use crate::frontends::redis::socket::blocking::Blocked;
 use crate::machine::redis::resp2;
 use crate::machine::redis::table::CommandFlags;
@@ -71,7 +69,7 @@ impl Connection {
             false => None,
         };
         let write = block.spec.flags.contains(CommandFlags::WRITE);
-        slots.into_iter().for_each(|slot| self.written.note(&Touches { write, slots: Slots::One(slot) }));
+        slots.into_iter().filter(|_| write).for_each(|slot| self.written.note(slot));
         self.note_shard(shard_of(block.slot));
         let (sender, receiver) = flume::unbounded();
         let blocked = Blocked {

@@ -107,7 +107,7 @@ impl Connection {
     /// Delivers the remaining replies and closes the connection. After an error message, it waits until the
     /// client closes too: closing with unread input would discard the message.
     async fn end(&mut self) -> io::Result<()> {
-        poll_fn(|cx| self.lanes.finish(cx)).await;
+        poll_fn(|cx| self.lane.finish(cx)).await;
         poll_fn(|cx| {
             self.flush(cx);
             if self.output.is_empty() || self.phase == Phase::Broken {

@@ -7,10 +7,11 @@ use super::Connection;
 use crate::core::ShortRead;
 use crate::driver::BatchTime;
 use crate::frontends::redis::Node;
-use crate::frontends::redis::data::{pieces, slots_of};
-use crate::frontends::redis::socket::answers::{Answered, merged};
+use crate::frontends::redis::data::slots_of;
+use crate::frontends::redis::socket::answers::Answered;
 use crate::machine::redis::resp2;
 use crate::machine::redis::table::CommandSpec;
+use crate::transaction::is_splittable;
 
 impl Connection {
     /// Returns the reply to the command of an [`Action::Read`](super::Action::Read); `None` if it needs a request.
@@ -24,13 +25,27 @@ impl Connection {
             let reply = read(server.shard_of_slot(slot), args)?;
             return Some(if session.version == Version::Resp2 { resp2::reshape(args, reply) } else { reply });
         }
-        let (kind, slots) = (session.way_to_split(spec)?, slots_of(spec, args));
-        if !slots.iter().all(|slot| server.gateway.leads(server.shard_of_slot(*slot))) {
+        // No shard of this core changes while its thread reads them, so all keys are read at one instant.
+        let shards = slots_of(spec, args).into_iter().map(|slot| server.shard_of_slot(slot));
+        let mut keys = Vec::from_iter(shards.zip(1..));
+        if session.cluster || !is_splittable(&spec.name) || !keys.iter().all(|it| server.gateway.leads(it.0))
+        {
             return None;
         }
-        let pieces = pieces(kind, args, &slots, server).ok()?;
-        let replies = pieces.iter().map(|piece| read(piece.shard, &piece.args)).collect::<Option<_>>()?;
-        Some(merged(&kind.merge(&pieces), replies))
+        keys.sort_unstable();
+        let (mut values, mut sum) = (vec![Value::Null; keys.len()], 0);
+        for part in keys.chunk_by(|one, next| one.0 == next.0) {
+            let own =
+                Vec::from_iter([0].into_iter().chain(part.iter().map(|it| it.1)).map(|at| args[at].clone()));
+            match read(part[0].0, &own)? {
+                Value::Array(found) => {
+                    part.iter().zip(found).for_each(|(key, value)| values[key.1 - 1] = value)
+                }
+                Value::Integer(count) => sum += count,
+                _ => return None,
+            }
+        }
+        Some(if spec.name == "mget" { Value::Array(values) } else { Value::Integer(sum) })
     }
 
     /// Ends a read that was answered at once.

@@ -1,4 +1,4 @@
-//! Ends a connection after a command has [failed](stops_pipeline) in a way that a single Redis does not have.
+//! Ends a connection after a command has [failed](crate::pipeline::stops_pipeline) in a way that a single Redis does not have.
 //!
 //! The client has sent its later commands in the belief that this one comes first. So they are refused, and the connection is
 //! closed: as when Redis crashes, only a prefix takes effect. If no later command has arrived, the client sees the error before
@@ -15,8 +15,8 @@ use std::time::Duration;
 use glommio::timer::Timer;
 use net::resp::Value;
 
-use super::{Action, Answered, Connection, Decided, Phase};
-use crate::frontends::redis::socket::answers::{NOT_EXECUTED, stops_pipeline};
+use super::{Action, Connection, Decided, Phase};
+use crate::frontends::redis::socket::answers::NOT_EXECUTED;
 
 /// A client has paused if it sends fewer bytes in this time. One that shares its connection among threads never stops.
 const PERIOD: Duration = Duration::from_millis(50);
@@ -36,7 +36,7 @@ impl Connection {
     /// True if no further command may take effect.
     #[inline]
     pub(super) fn is_stopped(&self) -> bool {
-        self.stopping.is_some() || self.lanes.is_stopped()
+        self.stopping.is_some() || self.lane.pipeline.is_stopped()
     }
 
     /// Returns the refusal of a command with so many bytes.
@@ -45,12 +45,6 @@ impl Connection {
         self.stopping.iter_mut().for_each(|stopping| stopping.refused_bytes += bytes);
         let action = Action::Reply(Value::error(NOT_EXECUTED));
         Decided { action, silent, version: self.session.version(), bytes }
-    }
-
-    /// True if the command that has just got this reply has failed.
-    #[inline]
-    pub(super) fn has_failed(&self, reply: &Answered) -> bool {
-        self.lanes.has_passed_failure() || matches!(reply, Answered::Value(value) if stops_pipeline(value))
     }
 
     /// Handles a failure before its reply is sent. `is_followed`: the client has not waited for that reply.
@@ -64,7 +58,7 @@ impl Connection {
             self.fill_ahead(cx);
         }
         if !is_followed && !has_more(self) {
-            return self.lanes.resume();
+            return self.lane.pipeline.resume();
         }
         self.stopping = Some(Box::new(Stopping { period: Timer::new(PERIOD), periods: 0, refused_bytes: 0 }));
         self.affinity.is_leaving = false;

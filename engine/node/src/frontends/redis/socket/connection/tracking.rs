@@ -73,7 +73,7 @@ impl Connection {
         // The connections of a pool may share one cache.
         let invalidates =
             keys.has_undeclared || keys.writes.iter().any(|key| table.is_cached(session.space, key));
-        self.lanes.receipts = Some(self.tracked.get_or_insert_default().receipts.clone());
+        self.lane.receipts = Some(self.tracked.get_or_insert_default().receipts.clone());
         let before = self.under_way.len();
         self.begin(cx, decided, time);
         if let Some(tracked) = &mut self.tracked
@@ -116,9 +116,11 @@ impl Connection {
 
     /// Begins one wait for the changes of all commands that have their answers. Returns false if there are none.
     fn begin_wait(&mut self) -> bool {
-        let left =
-            |answers: &mut usize, entry: &Entry| answers.checked_sub(entry.calls).map(|it| *answers = it);
-        let last = self.ended + u64_of(self.under_way.iter().scan(self.lanes.answered(), left).count());
+        let left = |answers: &mut usize, entry: &Entry| {
+            answers.checked_sub(entry.has_call.into()).map(|it| *answers = it)
+        };
+        let last =
+            self.ended + u64_of(self.under_way.iter().scan(self.lane.pipeline.answered(), left).count());
         let Some(tracked) = self.tracked.as_mut().filter(|_| last > self.ended) else { return false };
         let mut all = Keys::default();
         for Keys { slots, is_anywhere, .. } in
@@ -150,7 +152,7 @@ impl Connection {
         if self.under_way.is_empty() {
             self.tracked.iter().for_each(|tracked| tracked.receipts.trim(IDLE_RECEIPTS));
             if self.session.tracking.is_none() {
-                (self.tracked, self.lanes.receipts) = (None, None);
+                (self.tracked, self.lane.receipts) = (None, None);
             }
         }
         false

@@ -51,9 +51,12 @@ impl Connection {
         let Finishing { rest, reply, task, has_failed } = finishing;
         if reply.is_none() {
             let entry = self.under_way.front_mut().expect("it runs alone");
-            let Some(replies) = self.lanes.take(entry.calls) else { return Poll::Pending };
-            *reply = Some(ready!(entry.work.poll(cx, replies, &mut self.session)));
-            entry.calls = 0;
+            let answered = self.lane.pipeline.take();
+            if entry.has_call && answered.is_none() {
+                return Poll::Pending;
+            }
+            *reply = Some(ready!(entry.work.poll(cx, answered, &mut self.session)));
+            entry.has_call = false;
         }
         // Any other reply says that the transaction was not executed, or that nobody knows.
         let Some(Answered::Each(replies)) = reply else { return Poll::Ready(()) };

@@ -21,11 +21,10 @@ use super::{PAGE_KEYS, Tasks, Walk, all_keys, unexpected};
 use crate::cluster::notifications::Flags;
 use crate::cluster::settings::NOTIFICATIONS;
 use crate::convert::SEVERAL_SHARDS;
-use crate::frontends::redis::Merge;
 use crate::frontends::redis::data::ARGUMENT_BYTES;
-use crate::frontends::redis::socket::answers::merged;
 use crate::machine::directive::Space;
 use crate::machine::names::FLUSH;
+use crate::pipeline::INDETERMINATE;
 
 /// The first and smallest page.
 const PAGE_KEYS_MIN: u32 = 32;
@@ -67,7 +66,9 @@ pub(super) async fn reply_of_all(parts: Vec<impl Future<Output = Result<(), Valu
     for part in parts {
         errors.extend(part.await.err());
     }
-    merged(&Merge::Ok, errors)
+    // Another error would invite a retry, which the part with the unknown outcome could overtake.
+    let is_known = |error: &Value| !matches!(error, Value::Error(text) if text.starts_with(INDETERMINATE));
+    errors.into_iter().min_by_key(is_known).unwrap_or(Value::OK)
 }
 
 impl Tasks {

@@ -1,22 +1,17 @@
 use super::*;
-use crate::frontends::redis::action::{Shape, Slots, Touches};
+use crate::machine::redis::table::CommandFlags;
+use crate::pipeline::Shape;
 
 const LONGEST: Longest = Longest { key_bytes: 100, value_bytes: 10_000 };
 const LINEARIZABLE: ReadConsistency = ReadConsistency::Linearizable;
 
-fn call(op: Op, shape: Shape, key: &str) -> Call {
-    let touches = Touches { write: op.is_write(), slots: Slots::Key(7, key.to_owned().into()) };
-    Call { shard: 3, slot: 7, namespace: 0, op, shape, touches }
-}
-
 fn get(key: &'static str) -> Call {
-    call(Op::Get { key: key.into(), consistency: LINEARIZABLE }, Shape::Value, key)
+    Call::new((3, 7), 0, Op::Get { key: key.into(), consistency: LINEARIZABLE }, Shape::Value)
 }
 
 fn write(mutation: Mutation) -> Call {
-    let key = String::from_utf8(mutation.key().to_vec()).unwrap();
     let op = Op::Write { session: None, consistency: WriteConsistency::Strong, mutations: vec![mutation] };
-    call(op, Shape::Stored, &key)
+    Call::new((3, 7), 0, op, Shape::Stored)
 }
 
 fn put(value: &str, ttl_ms: Option<u64>) -> Call {
@@ -30,11 +25,11 @@ fn delete() -> Call {
 fn program(line: &str) -> Call {
     let args: Vec<Bytes> = line.split(' ').map(|word| word.to_owned().into()).collect();
     let spec = crate::machine::redis::table::lookup(&args[0]).expect("a command");
-    let consistency = match super::super::data::is_write(spec) {
+    let consistency = match spec.flags.contains(CommandFlags::WRITE) {
         true => Access::Write(WriteConsistency::Strong),
         false => Access::Read(LINEARIZABLE),
     };
-    call(Op::Execute { program: Program::single(7, 0, args), consistency }, Shape::Program, "k")
+    Call::new((3, 7), 0, Op::Execute { program: Program::single(7, 0, args), consistency }, Shape::Program)
 }
 
 const PLAIN: Planner = Planner { longest: LONGEST, reads_max: usize::MAX, reply_bytes: 1 };
@@ -43,7 +38,7 @@ const PLAIN: Planner = Planner { longest: LONGEST, reads_max: usize::MAX, reply_
 fn plan(planner: Planner, calls: &[Call]) -> (usize, Form) {
     match planner.plan(calls.iter()) {
         Plan::Request(count, form) => (count, form),
-        Plan::Mixed(count, ..) => (count, Form::Mixed),
+        Plan::Mixed(mixed, _) => (mixed.count(), Form::Mixed),
     }
 }
 

@@ -1,7 +1,6 @@
 //! Combines consecutive commands for one shard into one request.
 //!
-//! A connection has one request in flight per shard, so that its commands take effect in their order. To avoid a
-//! round trip per command, those that have gathered become one write, or one program whose commands the shard
+//! To avoid a round trip per command, those that have gathered become one write, or one program whose commands the shard
 //! executes in order.
 //!
 //! **Each command gets the same reply as on its own.** In a program, large replies or writes of one command could make a later
@@ -15,9 +14,8 @@
 use bytes::Bytes;
 use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
 
-use super::action::Call;
-use super::scripts;
-use crate::driver::gateway::{Mode, POPS};
+use super::patience::POPS;
+use super::{Call, scripted};
 use crate::machine::directive::{self, Space};
 use crate::machine::early::MixedBatch;
 use crate::machine::names::{BATCH, MULTI};
@@ -28,8 +26,8 @@ use crate::scripting::has_scripts;
 /// Limit on the arguments of a batch. A batch is one log entry, and must not delay the entries of others.
 const ARG_BYTES_MAX: usize = 256 << 10;
 /// Overhead of an argument in addition to its bytes.
-const ARG_BYTES: usize = 16;
-pub(crate) const COMMANDS_MAX: usize = 256;
+pub(super) const ARG_BYTES: usize = 16;
+pub(super) const COMMANDS_MAX: usize = 256;
 /// Reads join scripts only if their replies are expected to be this short, because those enter the log.
 const SCRIPTED_REPLY_BYTES_MAX: usize = 1024;
 
@@ -51,17 +49,20 @@ pub enum Form {
     Marked,
     /// The shard may end it early.
     Scripts,
-    /// The first request of a mixed batch, with the mode for the second one.
-    EarlyReads(Mode),
+    /// A transaction across shards, in which every call gets a reply.
+    Across,
+    /// The first request of a mixed batch.
+    EarlyReads,
     /// The second one. The shard may end it early.
     Mixed,
 }
 
-/// The next request of a lane, with the number of calls that were combined for it.
+/// The next request for a shard.
 pub enum Plan {
+    /// With the number of its calls.
     Request(usize, Form),
-    /// The operation has the early reads. The batch may end before the last of the calls.
-    Mixed(usize, Box<MixedBatch>, Op),
+    /// The operation has the early reads.
+    Mixed(Box<MixedBatch>, Op),
 }
 
 /// Chooses the calls that share the next request.
@@ -79,7 +80,7 @@ impl Planner {
     pub fn plan<'a>(&self, calls: impl Iterator<Item = &'a Call> + Clone) -> Plan {
         let first = calls.clone().next().expect("a request is for at least one call");
         // A read at the start needs no commit.
-        if (first.touches.write || has_scripts(&first.op))
+        if (first.writes || has_scripts(&first.op))
             && let Some(plan) = self.with_steps(calls.clone())
         {
             return plan;
@@ -90,22 +91,22 @@ impl Planner {
             mark(&mut op);
             let Op::Execute { program, .. } = op else { unreachable!("a marked batch is a program") };
             if let Some((mixed, reads)) = MixedBatch::plan(program) {
-                return Plan::Mixed(count, Box::new(mixed), reads);
+                return Plan::Mixed(Box::new(mixed), reads);
             }
             // No read between these writes can be early. Logging them costs less than a commit for each.
-            may_mix = first.touches.write;
+            may_mix = first.writes;
         }
-        self.of_commands(calls.take_while(|call| may_mix || call.touches.write == first.touches.write))
+        self.of_commands(calls.take_while(|call| may_mix || call.writes == first.writes))
     }
 
     /// Plans a request with scripts or transactions; `None` if the next one has neither.
     fn with_steps<'a>(&self, calls: impl Iterator<Item = &'a Call> + Clone) -> Option<Plan> {
         // A request with scripts is not repeated for as long as a pop must be.
-        let may_join = |call: &Call| match call.touches.write {
+        let may_join = |call: &Call| match call.writes {
             true => !has_command(&call.op, &POPS),
             false => self.reply_bytes <= SCRIPTED_REPLY_BYTES_MAX,
         };
-        if let count @ 2.. = scripts::count(calls.clone(), may_join) {
+        if let count @ 2.. = scripted::count(calls.clone(), may_join) {
             return Some(Plan::Request(count, Form::Scripts));
         }
         let transaction = calls.clone().take(COMMANDS_MAX).position(is_transaction)?;
@@ -116,7 +117,7 @@ impl Planner {
     /// Plans a request of single commands.
     fn of_commands<'a>(&self, calls: impl Iterator<Item = &'a Call> + Clone) -> Plan {
         let first = calls.clone().next().expect("a request is for at least one call");
-        if !first.touches.write {
+        if !first.writes {
             // Their replies may be far longer than expected, and must not get the room of a transaction.
             let count = self.reads(calls).max(1);
             return Plan::Request(count, if count > 2 { Form::Marked } else { Form::Whole });
@@ -132,7 +133,7 @@ impl Planner {
     }
 
     /// Returns the first calls, as far as each has a `size` and all fit into one request.
-    fn fitting<'a>(
+    pub(super) fn fitting<'a>(
         self,
         calls: impl Iterator<Item = &'a Call>,
         mut size: impl FnMut(&Call) -> Option<usize>,
@@ -159,14 +160,14 @@ impl Planner {
     fn mixed<'a>(&self, calls: impl Iterator<Item = &'a Call> + Clone) -> usize {
         let is_mixed = |count: usize| {
             let mut rest = calls.clone().take(count);
-            [true, false, true].into_iter().all(|is_write| rest.any(|call| call.touches.write == is_write))
+            [true, false, true].into_iter().all(|is_write| rest.any(|call| call.writes == is_write))
         };
         if !is_mixed(COMMANDS_MAX) {
             return 0;
         }
         let mut reads = 0;
         let size = |call: &Call| {
-            reads += usize::from(!call.touches.write);
+            reads += usize::from(!call.writes);
             arg_bytes(call).filter(|_| !is_follower_read(call) && reads <= self.reads_max.max(1))
         };
         let count = self.fitting(calls.clone(), size).count();
@@ -180,7 +181,7 @@ impl Planner {
         for (position, call) in self.fitting(calls, size).enumerate() {
             is_program |= *namespace.get_or_insert(call.namespace) != call.namespace
                 || !matches!(call.op, Op::Write { .. });
-            if call.touches.write && is_program {
+            if call.writes && is_program {
                 count = position + 1;
             }
         }
@@ -206,7 +207,7 @@ pub fn mark(batch: &mut Op) {
 }
 
 /// Returns the size of a call's arguments, or `None` if it is not a single command that a batch can contain.
-fn arg_bytes(call: &Call) -> Option<usize> {
+pub(super) fn arg_bytes(call: &Call) -> Option<usize> {
     match &call.op {
         Op::Get { key, .. } | Op::Exists { key, .. } => Some(ARG_BYTES + key.len()),
         Op::Write { session: None, consistency: WriteConsistency::Strong, mutations } => match &mutations[..]
@@ -225,7 +226,7 @@ fn arg_bytes(call: &Call) -> Option<usize> {
 }
 
 /// Like [`arg_bytes`], for a call that a batch with writes can contain as a step. That may be a transaction without scripts.
-pub(crate) fn step_bytes(call: &Call) -> Option<usize> {
+pub(super) fn step_bytes(call: &Call) -> Option<usize> {
     match &call.op {
         _ if is_follower_read(call) => None,
         Op::Execute { program, consistency: Access::Read(_) | Access::Write(WriteConsistency::Strong) }
@@ -243,14 +244,14 @@ pub(crate) fn step_bytes(call: &Call) -> Option<usize> {
 }
 
 /// True for a program with one of these commands.
-pub(crate) fn has_command(op: &Op, names: &[&str]) -> bool {
+fn has_command(op: &Op, names: &[&str]) -> bool {
     let Op::Execute { program, .. } = op else { return false };
     let is_named = |name: &[u8]| names.iter().any(|wanted| name.eq_ignore_ascii_case(wanted.as_bytes()));
     program.commands.iter().any(|command| is_named(&command.args[0]))
 }
 
 /// True for a call with several commands.
-pub(crate) fn is_transaction(call: &Call) -> bool {
+pub(super) fn is_transaction(call: &Call) -> bool {
     matches!(&call.op, Op::Execute { program, .. } if program.commands.len() > 1 && directive::split(program).1.len() > 1)
 }
 
@@ -269,7 +270,7 @@ fn is_follower_read(call: &Call) -> bool {
 }
 
 /// Returns the consistency of a read; `None` for a write.
-fn read_consistency(call: &Call) -> Option<ReadConsistency> {
+pub(super) fn read_consistency(call: &Call) -> Option<ReadConsistency> {
     match &call.op {
         Op::Get { consistency, .. }
         | Op::Exists { consistency, .. }
@@ -288,7 +289,7 @@ pub fn combine<'a>(calls: impl Iterator<Item = &'a Call> + Clone) -> Op {
         return Op::Write { session: None, consistency: WriteConsistency::Strong, mutations };
     }
     let consistency = match read_consistency(first) {
-        Some(consistency) if calls.clone().all(|call| !call.touches.write) => Access::Read(consistency),
+        Some(consistency) if calls.clone().all(|call| !call.writes) => Access::Read(consistency),
         _ => Access::Write(WriteConsistency::Strong),
     };
     let space = if let Op::Execute { program, .. } = &first.op { Space::of(program) } else { Space::Sharded };
