@@ -17,6 +17,7 @@ fn every_answer_is_that_of_redis() {
     let mut command = Command::new(TOOL);
     command.args(["--subject", &cluster.node(1).resp.to_string(), "--seed", &seed, "--commands", "60000"]);
     command.args(["--one-shard", &cluster.node(1).resp_one_shard.to_string()]);
+    command.args(["--cluster", &cluster.node(1).resp_cluster.to_string()]);
     let output = command.output().expect("the tool starts");
     let (reported, complaints) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

@@ -66,6 +66,7 @@ fn nothing_behind_a_refusal_takes_effect() {
         scope.spawn(|| expect(plain, &[&format!("WATCH {far}"), &push_near], "CLUSTERDOWN TRYAGAIN", true));
         scope.spawn(|| expect(plain, &[&set_far, &incr_near], "CLUSTERDOWN TRYAGAIN", true));
         scope.spawn(|| expect(plain, &[&format!("MSET {near} 1 {far} 1")], "CLUSTERDOWN", false));
+        scope.spawn(|| expect(plain, &[&incr_near, &set_far], "CLUSTERDOWN CLUSTERDOWN", true));
         scope.spawn(|| {
             let commands = [&incr_near[..], &set_far, &incr_near];
             expect(plain, &commands, "CLUSTERDOWN CLUSTERDOWN CLUSTERDOWN", true);

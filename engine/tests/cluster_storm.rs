@@ -17,6 +17,7 @@
 //!     access        the client library, the two Redis ports, HTTP
 //!     probe, lock   stale reads and outages of each shard; locks that are held too long or too briefly
 //!     pipeline      the order of the commands in Redis pipelines
+//!     databases     transactions and MOVE over two Redis databases
 //!     collections   scripts with a constant sum beside expiring fields; lists, sets and hashes
 //!     drawn         commands from the command table, compared with a keyspace in memory
 //!     transactions  transfers and lists across shards; the sum in restores to random times

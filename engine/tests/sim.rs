@@ -151,6 +151,12 @@ fn transactions_commit_and_leaders_end_those_of_dead_coordinators() {
 }
 
 #[test]
+fn connections_read_across_shards_and_move_keys() {
+    let total = must_pass(Feature::Connections.seeds(1).take(5));
+    assert!(total.reads_across > 50 && total.keys_moved > 2, "{total:?}");
+}
+
+#[test]
 fn dumps_complete_and_loads_raise_versions_among_the_faults() {
     let total = must_pass(Feature::Dumps.seeds(1).filter(|seed| Feature::Loads.is_in(*seed)).take(4));
     assert!(total.dumps > 12 && total.raises > 12, "{total:?}");

@@ -8,5 +8,5 @@
 pub mod sim;
 
 use engine_base::{config, host, store, width};
-use engine_core::{blocking, convert, core, data_dir, transaction};
+use engine_core::{blocking, convert, core, data_dir, pipeline, transaction};
 use engine_machine::{access, cluster, machine, scripting};

@@ -227,6 +227,10 @@ counts! {
     transactions,
     /// Coordinators that leaders have started for old parts and decisions.
     resolvers,
+    /// Transactions of connections that have read several shards without a lock.
+    reads_across,
+    /// Keys that have moved to another Redis database.
+    keys_moved,
     /// Dumps that were completed.
     dumps,
     /// Raises of the versions that shards have confirmed.

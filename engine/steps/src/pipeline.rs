@@ -60,6 +60,7 @@ pub struct Outlook<'a> {
     pub room: usize,
     /// True if this node answers the reads of a shard that have this consistency.
     pub serves: &'a dyn Fn(u32, ReadConsistency) -> bool,
+    pub has_leader: &'a dyn Fn(u32) -> bool,
 }
 
 /// A request for some calls. A write must take effect at most once, however often it is sent.
@@ -232,7 +233,7 @@ impl Pipeline {
         // A program uses one Redis database.
         let is_one_shard =
             matches!(&first.op, Op::Execute { program, .. } if Space::of(program) == Space::OneShard);
-        if !is_one_shard && let count @ 2.. = across::count(self.queue.iter(), planner, outlook.serves) {
+        if !is_one_shard && let count @ 2.. = across::count(self.queue.iter(), planner, outlook) {
             return Some(self.send(count, Form::Across));
         }
         let joins = |call: &&Call| call.shard == first.shard && (!is_one_shard || call.slot == first.slot);

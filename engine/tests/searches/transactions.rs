@@ -31,6 +31,18 @@ searches! {
     wait_in_any_order: WaitInAnyOrder, 3, "no cycle of waits can form";
 }
 
+#[test]
+fn checkers_of_connections_can_fail() {
+    for (bug, property) in [
+        (Mutation::ReadSkipsCheck, ORDER),
+        (Mutation::PipelineGoesOn, "no command takes effect behind a failed one"),
+        (Mutation::MessageLeavesItsLog, "the messages of a database are in one log"),
+        (Mutation::ScriptIgnoresLocks, ORDER),
+    ] {
+        must_find(bug, Feature::Connections.seeds(1).take(60), property);
+    }
+}
+
 fn without_outages(plan: &mut Plan) {
     (plan.crashes.interval, plan.network.partition, plan.network.loss) = (0, 0, 0);
     (plan.time.pause, plan.time.freeze, plan.upgrades) = (0, 0, false);

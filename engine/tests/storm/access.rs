@@ -173,7 +173,7 @@ impl Redis {
 
 /// True for an error after which the node closes the connection, if further commands were sent.
 fn stops_pipeline(reply: &Value) -> bool {
-    let starts = ["CLUSTERDOWN", "TRYAGAIN", "INDETERMINATE", "PARTIAL", "ERR timed out"];
+    let starts = ["CLUSTERDOWN", "TRYAGAIN", "INDETERMINATE", "ERR timed out"];
     matches!(reply, Value::Error(error) if starts.iter().any(|start| error.starts_with(start)))
 }
 

@@ -63,6 +63,7 @@ struct Keys<'a> {
     commands: Commands,
     model: Memory,
     is_cluster_port: bool,
+    is_redis_port: bool,
     /// The longest job. The cluster's expiries are at most this much later than the model's.
     slack_ms: u64,
     /// The commands so far, with their times, for a finding.
@@ -71,11 +72,19 @@ struct Keys<'a> {
 
 impl Keys<'_> {
     fn new(redis: &mut Redis, seed: u64, port: usize) -> Keys<'_> {
-        let (tag, mut model) = (format!("{{drawn-{seed}}}"), Memory::default());
-        model.is_one_shard = port == 2;
+        let (tag, model) = (format!("{{drawn-{seed}}}"), Memory::default());
         let mut commands = Commands::new(seed, &tag);
         commands.wall_ms = DISTANT_MS;
-        Keys { redis, tag, commands, model, is_cluster_port: port == 1, slack_ms: 0, sent: String::new() }
+        Keys {
+            redis,
+            tag,
+            commands,
+            model,
+            is_cluster_port: port == 1,
+            is_redis_port: port == 2,
+            slack_ms: 0,
+            sent: String::new(),
+        }
     }
 
     fn run(mut self, shared: &Shared, random: &mut Random) {
@@ -103,7 +112,7 @@ impl Keys<'_> {
     fn job(&mut self, shared: &Shared, random: &mut Random) -> Outcome<bool> {
         let kind = *random.pick(&DRAWN[..5]);
         let count = if kind == "drawn command" { 1 } else { 2 + random.below(4) };
-        let mut calls = Vec::from_iter((0..count).map(|_| self.draw()));
+        let mut calls = Vec::from_iter((0..count).map(|_| self.draw(kind)));
         // No drawn command makes a string so long that it gets pages.
         if random.below(30) == 0 {
             let (key, bit) = (format!("{}d", self.tag), (270_000 + random.below(9_000)).to_string());
@@ -135,6 +144,9 @@ impl Keys<'_> {
             let words = Vec::from_iter(words.map(|arg| arg[..arg.len().min(16)].escape_ascii().to_string()));
             self.sent +=
                 &format!("\n{} to {} ms: {}", begun_ms - START_MS, ended_ms - START_MS, words.join(" "));
+            // Outside a script, MOVE and COPY reach other databases.
+            self.model.is_one_shard = self.is_redis_port
+                && (kind == "drawn script" || !["MOVE", "COPY"].iter().any(|it| call[0] == it));
             let expected = self.model.run(0, &call);
             let expected = match kind {
                 "drawn script" => scripted_reply(&call, expected),
@@ -156,7 +168,7 @@ impl Keys<'_> {
     }
 
     /// Returns a command that neither waits, nor needs an exact time.
-    fn draw(&mut self) -> Vec<Bytes> {
+    fn draw(&mut self, kind: &str) -> Vec<Bytes> {
         loop {
             let call = self.commands.draw();
             let spec = table::resolve(&call).expect("a command of the table");
@@ -164,7 +176,9 @@ impl Keys<'_> {
             let is_timed = TIMED.iter().any(|part| spec.name.contains(part))
                 || (spec.name.contains("expire") && has(&["GT", "LT"]))
                 || (spec.name == "xadd" && has(&["*"]));
-            let needs_databases = self.is_cluster_port && has(&["MOVE", "DB"]);
+            let is_queued = matches!(kind, "drawn transaction" | "drawn mixture");
+            let needs_databases =
+                (self.is_cluster_port || (self.is_redis_port && is_queued)) && has(&["MOVE", "DB"]);
             if !is_timed && !needs_databases && !spec.flags.contains(CommandFlags::BLOCKING) {
                 return call;
             }

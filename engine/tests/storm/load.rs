@@ -107,6 +107,7 @@ impl Load {
             load.also(&format!("counter {start}"), move || count_up(&shared, redis, by, random));
         }
         load.threads.extend(collections::start(cluster, shared, seed));
+        load.threads.extend(super::databases::start(cluster, shared));
         load.threads.extend(drawn::start(cluster, shared, seed));
         load.threads.extend(probe::start(cluster, shared));
         load.threads.extend(lock::start(cluster, shared));

@@ -1,5 +1,5 @@
-//! Redis pipelines on keys of one shard. Their commands must take effect in their order: each reply is that of a client
-//! that waits after every command, and the log of the shard has the writes in the same order.
+//! Redis pipelines. Their commands must take effect in their order: each reply is that of a client that waits after every command,
+//! and the log of each shard has the writes in the same order. After a failure, the keys must be as after some prefix.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,12 +10,13 @@ use net::ClientConfig;
 use net::blocking::Client;
 use net::resp::Value;
 
-use super::access::{Redis, redis_failure};
+use super::access::{Failure, Redis, redis_failure};
 use super::load::spawn;
 use super::random::Random;
 use super::shared::Shared;
 use crate::harness::{Cluster, encode_command};
 
+const PLAIN: &str = "redis pipeline";
 /// Number of keys and of commands in a pipeline.
 const KEYS: usize = 4;
 const COMMANDS: usize = 24;
@@ -42,7 +43,7 @@ type Written = Option<(String, usize)>;
 pub fn start(cluster: &Cluster, shared: &Arc<Shared>, seed: u64) -> Vec<JoinHandle<()>> {
     let mut threads = Vec::new();
     for node in cluster.nodes() {
-        for (by, address) in [("redis pipeline", node.resp), ("redis cluster pipeline", node.resp_cluster)] {
+        for (by, address) in [(PLAIN, node.resp), ("redis cluster pipeline", node.resp_cluster)] {
             let number = threads.len() as u64;
             let client =
                 Client::connect(ClientConfig::new(cluster.endpoints())).expect("an endpoint answers");
@@ -63,7 +64,11 @@ fn run(shared: &Shared, client: &Client, by: &'static str, address: SocketAddr, 
         shared.pause(PACE);
         // Each pipeline has new keys, because a write with an unknown outcome may take effect at any time.
         let shard = shards[below(shards.len())];
-        let key = |number| shared.key_in(shard, &format!("piped-{}-{round}-{number}-", address.port()));
+        let is_spread = by == PLAIN && round % 2 == 1;
+        let places = [(); KEYS].map(|()| if is_spread { shards[below(shards.len())] } else { shard });
+        let key = |number: usize| {
+            shared.key_in(places[number], &format!("piped-{}-{round}-{number}-", address.port()))
+        };
         let keys: Vec<_> = (0..KEYS).map(key).collect();
         let kinds = [Kind::Set, Kind::Set, Kind::Append, Kind::Del, Kind::Get, Kind::Get, Kind::Strlen];
         let commands: Vec<Command> =
@@ -86,13 +91,21 @@ fn run(shared: &Shared, client: &Client, by: &'static str, address: SocketAddr, 
         let mut checked = check_replies(&commands, &replies);
         if let Some(error) = error {
             shared.failed(by, from, &redis_failure(error.clone()));
+            let read = encode_command(&Vec::from_iter(
+                [&b"MGET"[..]].into_iter().chain(keys.iter().map(|key| &key[..])),
+            ));
+            if by == PLAIN
+                && let Ok([Value::Array(found)]) = redis.pipeline("", &read, 1).as_deref()
+            {
+                checked = checked.and_then(|()| check_prefix(&commands, &replies, found));
+            }
         } else if let Ok(found) =
             keys.iter().map(|key| client.get(key.clone())).collect::<Result<Vec<_>, _>>()
         {
             let stored =
                 |value: net::Value| (String::from_utf8_lossy(&value.data).into_owned(), value.version);
             let found: Vec<_> = found.into_iter().map(|value| value.map(stored)).collect();
-            checked = checked.and_then(|()| check_stored(&commands, &found));
+            checked = checked.and_then(|()| check_stored(&commands, &found, places));
             shared.succeeded(by);
         }
         if let Err(why) = checked {
@@ -148,21 +161,39 @@ fn check_replies(commands: &[Command], replies: &[Value]) -> Result<(), String> 
     }
 }
 
-/// Checks the value and the version of each key after a pipeline without errors. Versions are positions in the log.
-fn check_stored(commands: &[Command], found: &[Option<(String, u64)>]) -> Result<(), String> {
+/// Checks that the keys after an error are as after the answered commands, and perhaps some of those with an unknown outcome.
+fn check_prefix(commands: &[Command], replies: &[Value], found: &[Value]) -> Result<(), String> {
+    let error =
+        |reply: &Value| if let Value::Error(text) = reply { Some(redis_failure(text.clone())) } else { None };
+    let answered = replies.iter().take_while(|reply| error(reply).is_none()).count();
+    let unknown =
+        replies[answered..].iter().take_while(|it| matches!(error(it), Some(Failure::Unknown(_)))).count();
+    let value = |key: Written| key.map_or(Value::Null, |it| Value::Bulk(it.0.into()));
+    match (answered..=answered + unknown).any(|count| execute(&commands[..count]).1.map(value) == found) {
+        true => Ok(()),
+        false => Err(format!("no prefix leaves {found:?}")),
+    }
+}
+
+/// Checks the value and the version of each key after a pipeline without errors. Versions are positions in the logs of the `shards`.
+fn check_stored(
+    commands: &[Command],
+    found: &[Option<(String, u64)>],
+    shards: [u32; KEYS],
+) -> Result<(), String> {
     let mut writes = Vec::new();
     for (key, pair) in execute(commands).1.iter().zip(found).enumerate() {
         match pair {
             (None, None) => {}
             (Some((expected, position)), Some((value, version))) if expected == value => {
-                writes.push((*position, *version));
+                writes.push((shards[key], *position, *version));
             }
             (expected, found) => return Err(format!("key {key} is {found:?} instead of {expected:?}")),
         }
     }
     writes.sort_unstable();
-    match writes.windows(2).find(|pair| pair[0].1 > pair[1].1) {
-        Some(pair) => Err(format!("the log has command {} before command {}", pair[1].0, pair[0].0)),
+    match writes.windows(2).find(|pair| pair[0].0 == pair[1].0 && pair[0].2 > pair[1].2) {
+        Some(pair) => Err(format!("the log has command {} before command {}", pair[1].1, pair[0].1)),
         None => Ok(()),
     }
 }
@@ -182,12 +213,24 @@ mod tests {
     }
 
     #[test]
+    fn write_behind_a_failure_is_found() {
+        let commands = [(Kind::Set, 0), (Kind::Set, 1)];
+        let check = |error: &str, first: Value| {
+            let found = [first, Value::bulk("1,"), Value::Null, Value::Null];
+            check_prefix(&commands, &[Value::error(error), Value::error(error)], &found).is_ok()
+        };
+        assert!(check("INDETERMINATE x", Value::bulk("0,")) && !check("INDETERMINATE x", Value::Null));
+        assert!(!check("CLUSTERDOWN x", Value::bulk("0,")));
+    }
+
+    #[test]
     fn a_write_that_overtakes_one_of_another_key_is_found() {
         let commands = [(Kind::Set, 0), (Kind::Set, 1), (Kind::Append, 0)];
         let stored = |value: &str, first, second| {
             check_stored(
                 &commands,
                 &[Some((value.to_owned(), first)), Some(("1,".to_owned(), second)), None, None],
+                [1; KEYS],
             )
         };
         assert_eq!((stored("0,2,", 9, 8), stored("0,2,", 8, 8)), (Ok(()), Ok(())));

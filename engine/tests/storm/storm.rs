@@ -5,6 +5,7 @@ mod access;
 mod collections;
 mod copies;
 mod damage;
+mod databases;
 mod drawn;
 mod fault;
 mod journal;

@@ -15,7 +15,7 @@ use crate::harness::{
 };
 
 /// The kinds of operations, as the results name them.
-pub const TRANSACTIONS: [&str; 3] = [TRANSFER, SUM, LISTS];
+pub const TRANSACTIONS: [&str; 4] = [TRANSFER, SUM, LISTS, super::databases::DATABASES];
 const TRANSFER: &str = "transaction: transfer";
 const SUM: &str = "transaction: sum";
 const LISTS: &str = "transaction: lists";

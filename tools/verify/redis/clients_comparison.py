@@ -16,7 +16,7 @@ COUNTERS = 40
 # Limit on the time without a successful increment.
 PATIENCE_SECONDS = 30
 # INDETERMINATE means that the command may or may not have been executed, as after a lost connection.
-TRY_AGAIN = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY", "INDETERMINATE", "PARTIAL")
+TRY_AGAIN = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY", "INDETERMINATE")
 # What happens to a node while a client counts, and for how many seconds the client goes on. The last phase lasts until the
 # node has its leaderships back.
 PHASES = ((None, 0.5), ("kill", 1), ("restart", 5))

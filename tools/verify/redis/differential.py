@@ -5,7 +5,8 @@ tools/verify/redis-differential describes the options.
 
 Commands are sent in episodes. Each episode has a seed and starts without keys; it sends commands one by one or pipelined,
 with RESP2 or RESP3, and with transactions in between. Then all keys are compared. After the episodes, fixed scripts test
-expiry, scans, dumps, handshakes and invalid input. A difference is reduced to the commands that cause it, and printed; the
+expiry, scans, dumps, handshakes and invalid input, and several connections pipeline on the same keys (pipelines.py).
+A difference is reduced to the commands that cause it, and printed; the
 exit code is then 1.
 
 strings_differential.py and types_differential.py have the two kinds of episodes, each with its replies that may differ. All other
@@ -20,7 +21,7 @@ import os
 import sys
 import time
 
-from verify.redis import scripts, types_scripts
+from verify.redis import pipelines, scripts, types_scripts
 from verify.redis.control import address
 from verify.redis.current_servers import CurrentTypes
 from verify.redis.pair import Pair
@@ -94,6 +95,7 @@ def main():
     parser = argparse.ArgumentParser(prog="tools/verify/redis-differential", usage="see --help")
     parser.add_argument("--subject", required=True, type=address)
     parser.add_argument("--one-shard", type=address)
+    parser.add_argument("--cluster", type=address)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--commands", type=int, default=COVERING_COMMANDS)
     parser.add_argument("--jobs", type=int, default=8, choices=range(1, 9))
@@ -110,6 +112,9 @@ def main():
         results += run_types(reference.address, second.address, options, left)
         if not options.reference and options.only is None:
             results += run_scripts(reference.address, options)
+            ports = {"plain": options.subject, "Redis": options.one_shard, "cluster": options.cluster}
+            results += [pipelines.compare(reference.address, port, name, seed)
+                        for name, port in ports.items() if port for seed in range(options.seed, options.seed + 2)]
             left_out = TYPES - ONLY_ERRORS - {name.decode("latin-1").lower() for result in results for name in result.answered}
             if left_out and options.commands >= COVERING_COMMANDS:
                 results[-1].report("commands that were not compared", sorted(left_out), None, None)

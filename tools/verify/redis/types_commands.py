@@ -595,7 +595,7 @@ class Collections:
     def next(self) -> list[Command]:
         """Returns some commands that belong together."""
         self.tag, draw = self.rnd.choice(self.tags[:1] * 3 + self.tags), self.rnd.random()
-        if draw < 0.004 and not self.one_shard:
+        if draw < 0.004:
             key, here, there = self.key(self.one(*FAMILIES)), self.database, self.database + 1
             return [
                 line(text)

@@ -37,7 +37,7 @@ impl World {
 
     pub(super) fn check_histories(&mut self) -> Verdict {
         self.workload.check_history()?;
-        self.transactions.check_history()
+        self.check_serial_order()
     }
 
     pub(super) fn recover(&mut self) -> Verdict {

@@ -8,6 +8,7 @@
 //!   write-read    the first appended the last value that the second read
 //!   read-write    the first read a list, and the second appended a later value
 //!   real time     the first was answered before the second began
+//!   connection    one connection sent the first before the second
 //! ```
 //!
 //! The history is strictly serializable if these dependencies form no cycle. A check takes O(n log n) time for n values.
@@ -46,6 +47,11 @@ pub struct Transaction {
 
 /// Checks a history in any order. The error describes one anomaly; `T7` in it is `history[7]`.
 pub fn check(history: &[Transaction]) -> Result<(), String> {
+    check_in_order(history, &[])
+}
+
+/// Like [`check`], with pairs of transactions that one connection has sent in this order.
+pub fn check_in_order(history: &[Transaction], pairs: &[(usize, usize)]) -> Result<(), String> {
     let mut lists = gather(history)?;
     for (key, list) in &mut lists {
         list.place(*key, history)?;
@@ -59,6 +65,7 @@ pub fn check(history: &[Transaction]) -> Result<(), String> {
         graph.add_list(*key, list);
     }
     graph.add_real_time();
+    pairs.iter().for_each(|(first, second)| graph.add(*first, *second, Dependency::Connection));
     graph.node_on_cycle().map_or(Ok(()), |node| Err(graph.describe_cycle(node)))
 }
 
@@ -193,6 +200,7 @@ enum Dependency {
     WriteRead(u32),
     ReadWrite(u32),
     RealTime,
+    Connection,
 }
 
 /// The dependencies. The first nodes are the transactions. The others are junctions, through which m nodes precede
@@ -305,6 +313,7 @@ impl Graph<'_> {
                 Dependency::WriteRead(key) => format!("write-read of key {key}"),
                 Dependency::ReadWrite(key) => format!("read-write of key {key}"),
                 Dependency::RealTime => "real time".to_owned(),
+                Dependency::Connection => "connection".to_owned(),
             };
             names.push_str(&format!("T{number} -({reason})-> "));
             lines.push_str(&format!("\n  {}", describe(self.history, *number)));
@@ -414,6 +423,13 @@ mod tests {
             during(0, 2, &[]),
         ];
         fails(&stale, "cycle: T0 -(real time)-> T1 -(read-write of key 1)-> T0");
+    }
+
+    #[test]
+    fn connection_keeps_its_order() {
+        let history = [any(&[append(1, 1)]), any(&[append(2, 2)]), any(&[read(1, &[]), read(2, &[2])])];
+        assert_eq!(check_in_order(&history, &[(1, 0)]), Ok(()));
+        assert!(check_in_order(&history, &[(0, 1)]).unwrap_err().starts_with("cycle: T0 -(connection)-> T1"));
     }
 
     #[test]

@@ -32,10 +32,12 @@ pub enum Feature {
     Loads,
     /// Blocking pops that send one request for all their keys in a shard.
     Pops,
+    /// Redis connections with pipelines. Only seeds with transactions have them.
+    Connections,
 }
 
 /// The name of each feature, and its share of the seeds in parts per million.
-const ALL: [(Feature, &str, u64); 12] = [
+const ALL: [(Feature, &str, u64); 13] = [
     (Feature::Overload, "overload", 80_000),
     (Feature::Surge, "surge", 80_000),
     (Feature::Growth, "growth", 80_000),
@@ -48,6 +50,7 @@ const ALL: [(Feature, &str, u64); 12] = [
     (Feature::Dumps, "dumps", 500_000),
     (Feature::Loads, "loads", 250_000),
     (Feature::Pops, "pops", 80_000),
+    (Feature::Connections, "connections", 600_000),
 ];
 
 impl Feature {
@@ -63,12 +66,13 @@ impl Feature {
         let drawn = ALL.map(|(feature, _, share)| rng.chance(share).then_some(feature));
         drawn.contains(&Some(self))
             && (!self.is_later() || LATER_SEEDS.contains(&seed))
-            && (self != Feature::Dumps || drawn.contains(&Some(Feature::Transactions)))
+            && (!matches!(self, Feature::Dumps | Feature::Connections)
+                || drawn.contains(&Some(Feature::Transactions)))
             && (self == Feature::Overload || !drawn.contains(&Some(Feature::Overload)))
     }
 
     fn is_later(self) -> bool {
-        matches!(self, Feature::Dumps | Feature::Loads | Feature::Pops)
+        matches!(self, Feature::Dumps | Feature::Loads | Feature::Pops | Feature::Connections)
     }
 
     /// Returns a seed without any feature.

@@ -100,6 +100,8 @@ pub struct Shared {
     pub tally: Tally,
     pub commits: Commits,
     pub key_changes: KeyChanges,
+    /// The published messages in the order of their commits, each with its shard, and the slots that this has recorded.
+    pub messages: Vec<(u32, Option<SlotRange>, crate::machine::redis::Message)>,
     /// Child shards of recent splits that are not registered yet.
     cut_off: Vec<(u32, Shard)>,
     /// News: the number of replicas that became leader.
@@ -409,6 +411,10 @@ impl Shard {
                     shared.cut_off.push((into, Shard::new(self.commitment.of_cut_off(), reference)));
                 }
                 self.reference.apply(entry, shared)?;
+                let slots = self.reference.machine.domain().map(|own| own.slots);
+                shared
+                    .messages
+                    .extend(self.reference.messages.drain(..).map(|it| (replica.id.shard, slots, it)));
                 if shared.key_changes.is_kept {
                     shared.key_changes.record(replica.id.shard, entry, into, &self.reference.machine);
                 }

@@ -1,4 +1,5 @@
-//! Transactions across shards. Clients send [`jobs`] by [`calls`], or pass them to [`coordinators`].
+//! Transactions across shards. Clients send [`jobs`] by [`calls`], or pass them to [`coordinators`] or
+//! [`connections`].
 //!
 //! Properties, beside those of single steps (`oracle::steps`):
 //! - The history of the lists is strictly serializable (`cycles`).
@@ -7,6 +8,7 @@
 //! - A recovered cluster commits an audit, and then has no part, lock or decision.
 
 mod calls;
+mod connections;
 mod coordinators;
 mod jobs;
 
@@ -23,6 +25,7 @@ use super::{Feature, cycles};
 use crate::core::ConnectionId;
 use crate::core::replica::Replica;
 use crate::machine::transaction::{Attempt, Open};
+use connections::Connections;
 pub use jobs::{ACCOUNTS, SUM, check_sum};
 
 /// The connection of all requests.
@@ -50,6 +53,8 @@ pub struct Transactions {
     /// Chance that a coordinator dies at a step, and also that it freezes; in parts per million.
     mishaps: u64,
     client: calls::Client,
+    has_connections: bool,
+    connections: Connections,
     runs: BTreeMap<u64, coordinators::Run>,
     /// The last id of a call or a run.
     last_id: u64,
@@ -74,6 +79,8 @@ impl Transactions {
             think: *rng.pick(&[15 * MS, 40 * MS, 100 * MS]),
             mishaps: *rng.pick(&[2_000, 10_000, 40_000]),
             client: calls::Client::new(&mut rng),
+            has_connections: Feature::Connections.is_in(seed),
+            connections: Connections::new(0),
             runs: BTreeMap::new(),
             last_id: 0,
             fences: BTreeMap::new(),
@@ -89,6 +96,8 @@ impl Transactions {
     pub fn inherit(&mut self, original: &Transactions) {
         self.is_enabled |= original.is_enabled;
         self.lists = original.lists.successors();
+        (self.has_connections, self.connections) =
+            (original.has_connections, original.connections.successors());
     }
 
     fn new_id(&mut self) -> u64 {
@@ -104,10 +113,6 @@ impl Transactions {
     pub(crate) fn slow_read(&mut self, connection: ConnectionId) -> Option<u64> {
         (connection == CONNECTION && self.rng.chance(600_000)).then_some(SECOND / 2)
     }
-
-    pub fn check_history(&self) -> Verdict {
-        cycles::check(&self.history).or_else(|why| violated("strict serializability", why))
-    }
 }
 
 impl World {
@@ -115,6 +120,12 @@ impl World {
         if self.transactions.is_enabled {
             self.after(0, Happening::Transactions(Step::Think));
         }
+    }
+
+    pub(super) fn check_serial_order(&self) -> Verdict {
+        let history = [self.transactions.history.clone(), self.subscriptions()?].concat();
+        let checked = cycles::check_in_order(&history, &self.transactions.connections.order);
+        checked.or_else(|why| violated("strict serializability", why))
     }
 
     pub(super) fn on_transactions_step(&mut self, step: Step) -> Verdict {
@@ -132,6 +143,9 @@ impl World {
         let mut runs = std::mem::take(&mut self.transactions.runs);
         runs.retain(|_, run| self.is_current(run.place));
         self.transactions.runs = runs;
+        if self.transactions.has_connections && !self.workload.resting && self.transactions.rng.coin() {
+            return self.use_connection();
+        }
         let (own, is_resting) = (&self.transactions, self.workload.resting);
         let room = if is_resting { usize::from(own.needs_audit) } else { JOBS_MAX };
         if own.jobs_in_progress() >= room {

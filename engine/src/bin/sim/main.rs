@@ -39,7 +39,7 @@ struct Arguments {
     #[arg(long, default_value_t = 1)]
     seed_from: u64,
     /// Leave out the seeds without this feature: overload, surge, growth, stalls, backup, watchers, compactions, crowd, transactions, dumps,
-    /// loads or pops.
+    /// loads, pops or connections.
     #[arg(long, value_parser = Feature::named)]
     with: Option<Feature>,
     /// Worlds at a time; all CPUs if not given.

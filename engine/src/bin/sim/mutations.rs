@@ -141,10 +141,14 @@ fn line(row: &Row) -> String {
 
 fn look_for(name: &'static str, arguments: &Arguments) -> io::Result<Row> {
     let (from, seeds, seeds_max) = (arguments.seed_from, arguments.seeds.unwrap_or(50), arguments.seeds_max);
-    let features: [(&[&str], &str); 6] = [
+    let features: [(&[&str], &str); 7] = [
         (OF_BACKUPS, "backup"),
         (OF_WATCHES, "watchers"),
         (OF_TRANSACTIONS, "transactions"),
+        (
+            &["script-ignores-locks", "read-skips-check", "pipeline-goes-on", "message-leaves-its-log"],
+            "connections",
+        ),
         (&["view-skips-finish"], "dumps"),
         (&["split-forgets-lead"], "loads"),
         (&["part-pops-last-key"], "pops"),

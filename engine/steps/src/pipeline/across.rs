@@ -7,7 +7,7 @@ use bytes::Bytes;
 use net::protocol::{Access, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
 
 use super::batch::{self, ARG_BYTES, Planner};
-use super::{Answered, Call, is_unbounded, unexpected};
+use super::{Answered, Call, Outlook, is_unbounded, unexpected};
 use crate::machine::directive::{self, TRANSACTION};
 use crate::machine::names::BATCH;
 use crate::machine::redis::resp2::encoded_bytes;
@@ -21,7 +21,7 @@ const RUN_CALLS: usize = 16;
 pub(super) fn count<'a>(
     calls: impl Iterator<Item = &'a Call> + Clone,
     planner: Planner,
-    serves: &dyn Fn(u32, ReadConsistency) -> bool,
+    Outlook { serves, has_leader, .. }: &Outlook<'_>,
 ) -> usize {
     let Some(first) = calls.clone().next() else { return 0 };
     if calls.clone().take(RUN_CALLS).all(|call| call.shard == first.shard && !call.spans) {
@@ -38,7 +38,10 @@ pub(super) fn count<'a>(
     };
     let (mut rounds, mut shard, mut chosen) = (0, None, 0);
     for (position, call) in planner.fitting(calls, size).enumerate() {
-        rounds += if call.spans { ROUNDS } else { usize::from(shard != Some(call.shard)) };
+        if call.spans || shard != Some(call.shard) {
+            // A client that times out during a wait sends its whole pipeline again, so no part of it should take effect before.
+            rounds += if call.spans || (position > 0 && !has_leader(call.shard)) { ROUNDS } else { 1 };
+        }
         shard = Some(call.shard).filter(|_| !call.spans);
         // Nor do the reads behind the last write.
         if rounds > ROUNDS && call.writes == first.writes {

@@ -24,7 +24,12 @@ fn pipeline(lines: &str) -> Pipeline {
 /// Returns the number of calls in the next request, and true if it is a transaction across shards.
 fn next(pipeline: &mut Pipeline) -> Option<(usize, bool)> {
     let longest = Longest { key_bytes: 100, value_bytes: 1 << 20 };
-    let request = pipeline.next(&Outlook { longest, room: 1 << 20, serves: &|_, _| true })?;
+    let request = pipeline.next(&Outlook {
+        longest,
+        room: 1 << 20,
+        serves: &|_, _| true,
+        has_leader: &|shard| shard != 9,
+    })?;
     Some((pipeline.sent?.count, crate::machine::directive::is_transaction(&request.op)))
 }
 
@@ -36,6 +41,7 @@ fn replies(pipeline: &mut Pipeline) -> Vec<Value> {
 fn calls_for_several_shards_are_a_transaction_if_that_saves_rounds() {
     for (lines, first) in [
         ("INCR 1; INCR 1; INCR 2", (2, false)),
+        ("INCR 1; INCR 9", (2, true)),
         ("INCR 1; INCR 2; INCR 1", (3, true)),
         ("INCR 1; STRLEN 2; INCR 3; STRLEN 1", (3, true)),
         ("STRLEN 1; STRLEN 2; STRLEN 3; INCR 1; STRLEN 2", (3, true)),

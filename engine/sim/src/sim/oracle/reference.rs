@@ -19,7 +19,8 @@ use super::writes::{Write, Writes, record_of, stage};
 use super::{Records, Shared, Verdict, violated};
 use crate::core::machine_entry;
 use crate::machine::command::{Expected, Op, Record, level_of};
-use crate::machine::{Machine, MachineEntry, MutationOutcome, Outcome, SessionLimits, split};
+use crate::machine::redis::Message;
+use crate::machine::{Machine, MachineEntry, MutationOutcome, Outcome, Report, SessionLimits, split};
 use crate::store::{Applied, Lookup, ReadTier, StateView, StorageEngine};
 use crate::width::usize_of;
 
@@ -42,6 +43,8 @@ pub struct Execution {
 pub struct Reference {
     pub engine: Arc<SimEngine>,
     pub machine: Machine,
+    /// The messages of the last entry.
+    pub messages: Vec<Message>,
     limits: SessionLimits,
     past: Past,
     /// A key whose value no replica can read. A swap needs the value, so a marker replaces that first.
@@ -95,7 +98,7 @@ impl Reference {
 
     fn open(engine: Arc<SimEngine>, founders: &ConfState, limits: SessionLimits, past: Past) -> Reference {
         let machine = super::super::open_machine(engine.clone(), founders, limits);
-        Reference { engine, machine, limits, past, losing: None, lost: None }
+        Reference { engine, machine, messages: Vec::new(), limits, past, losing: None, lost: None }
     }
 
     /// If the given entry, the next one to be committed, splits the shard: returns the child and its initial
@@ -169,7 +172,12 @@ impl Reference {
         for (position, (write, outcome)) in answered() {
             self.check_versions((index, position), write, outcome)?;
         }
-        let program_stores = earlier.is_some_and(|earlier| self.has_stored(earlier.as_ref(), clock_ms));
+        let mut program_stores = false;
+        if let Some(earlier) = earlier {
+            let report = self.machine.take_report();
+            program_stores = has_stored(&report, earlier.as_ref(), clock_ms);
+            self.messages.extend(report.messages.into_iter().map(|it| it.1));
+        }
         for (position, (write, outcome)) in answered() {
             check_swap(index, write, outcome, &before[position])?;
             self.record(index, write, outcome, program_stores || before[position] != after[position])?;
@@ -213,16 +221,6 @@ impl Reference {
             self.lost = Some((entry.index - 1, self.engine.hash()));
         }
         is_single
-    }
-
-    /// True if the program that was applied to the `earlier` state has stored a value. Removals and purges do not count,
-    /// because any entry may remove expired values and fields.
-    fn has_stored(&mut self, earlier: &dyn StateView, clock_ms: u64) -> bool {
-        let may_be_purged = |key: &Bytes| {
-            let page = earlier.scan(key, &net::keys::after(key), 1, usize::MAX);
-            page.is_ok_and(|page| page.items.iter().any(|(_, record)| has_expired_field(record, clock_ms)))
-        };
-        self.machine.take_report().written.iter().any(|it| it.version != 0 && !may_be_purged(&it.key))
     }
 
     /// Checks that a shard keeps the lead of its versions, and that of its parent.
@@ -299,6 +297,16 @@ impl Reference {
     pub fn values(&self, stored_key: &[u8]) -> &[(u64, Option<Bytes>)] {
         self.past.values.get(stored_key).map_or(&[], Vec::as_slice)
     }
+}
+
+/// True if the program that was applied to the `earlier` state has stored a value. Removals and purges do not count,
+/// because any entry may remove expired values and fields.
+fn has_stored(report: &Report, earlier: &dyn StateView, clock_ms: u64) -> bool {
+    let may_be_purged = |key: &Bytes| {
+        let page = earlier.scan(key, &net::keys::after(key), 1, usize::MAX);
+        page.is_ok_and(|page| page.items.iter().any(|(_, record)| has_expired_field(record, clock_ms)))
+    };
+    report.written.iter().any(|it| it.version != 0 && !may_be_purged(&it.key))
 }
 
 /// Checks that a compare-and-swap by value does not fail on an equal value, however that is stored. `before` has the

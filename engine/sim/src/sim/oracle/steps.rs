@@ -9,7 +9,6 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use net::protocol::{self, ProgramCommand};
 use net::resp::{Value, decode_value};
-use net::slot::slot_of;
 use raft::testing::checker::Violation;
 
 use super::computed::execute_alone;
@@ -17,6 +16,7 @@ use super::reference::stored;
 use super::{Verdict, violated};
 use crate::machine::Outcome;
 use crate::machine::command::{Program, Record, StoredKeyBuf};
+use crate::machine::directive::Space;
 use crate::machine::names::{BATCH, IF};
 use crate::machine::transaction::{Kind, Open, Step, keys_of};
 use crate::sim::store::SimEngine;
@@ -93,12 +93,12 @@ impl Promise {
             namespace,
             args: args.into_iter().map(Bytes::copy_from_slice).collect(),
         }));
-        let keys = Vec::from_iter(commands.iter().flat_map(|it| {
-            let key = |key: &Bytes| StoredKeyBuf::new(it.namespace, slot_of(key), key);
+        let plain = protocol::Program { slot: 0, watched: Vec::new(), commands };
+        let keys = Vec::from_iter(plain.commands.iter().flat_map(|it| {
+            let key = |key: &Bytes| StoredKeyBuf::in_space(Space::of(&plain), it.namespace, key);
             keys_of(&it.args).map(move |it| Bytes::copy_from_slice(key(it).as_bytes()))
         }));
         let records = Vec::from_iter(keys.iter().filter_map(|key| Some((key.clone(), stored(engine, key)?))));
-        let plain = protocol::Program { slot: 0, watched: Vec::new(), commands };
         let (after, outcome) = execute_alone((index, clock_ms), program, &plain, &records);
         if outcome != Some(Outcome::Executed(Some(replies.clone()))) {
             let detail = format!("entry {index} replies {replies:?}, but {plain:?} returns {outcome:?}");

@@ -30,6 +30,8 @@ pub(super) enum Owner {
     Job(Job),
     /// A run, and the position of the step among those that it has sent side by side.
     Step(u64, usize),
+    /// Likewise, a connection.
+    Connection(u64, usize),
     /// The request outlives its sender.
     Nobody,
 }
@@ -152,7 +154,7 @@ impl World {
         if let Op::Execute { program, .. } = &op
             && matches!(
                 (&call.owner, call.stamp, call.attempts, is_native),
-                (Owner::Job(_), Some(_), 0, false)
+                (Owner::Job(_) | Owner::Connection(..), Some(_), 0, false)
             )
         {
             self.oracle.note_program(call.stamp, program);
@@ -249,6 +251,7 @@ impl World {
         match call.owner {
             Owner::Job(job) => self.end_job(&job, result),
             Owner::Step(run, position) => self.on_step_result(run, position, result),
+            Owner::Connection(id, position) => self.on_connection_result(id, position, result),
             Owner::Nobody => Ok(()),
         }
     }

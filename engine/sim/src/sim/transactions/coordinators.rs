@@ -2,12 +2,12 @@
 //! It may also die or freeze alone, and its prepares may have late copies.
 
 use net::protocol::{Access, Op, Program, Reply, WriteConsistency};
-use net::slot::slot_of;
 use net::types::RequestId;
 
 use super::Step;
 use super::calls::{Call, Owner};
 use super::jobs::Job;
+use crate::machine::directive::Space;
 use crate::machine::transaction::{self, Kind};
 use crate::sim::client::shard_of;
 use crate::sim::oracle::{Verdict, violated};
@@ -32,6 +32,7 @@ pub(super) enum Member {
     Job(Job),
     /// The attempt of a call that has its own stamp, and the shard that it has chosen.
     Native(u64, u32),
+    Connection(u64),
 }
 
 /// A coordinator at work.
@@ -59,9 +60,13 @@ impl Run {
         for program in programs.iter().rev() {
             let step = transaction::Step::of(program).expect("a coordinator sends steps");
             let highest = if self.highest.0 == step.attempt.id { self.highest.1 } else { 0 };
-            let keys = program.commands.iter().flat_map(|it| transaction::keys_of(&it.args));
+            let keys = program
+                .commands
+                .iter()
+                .flat_map(|it| transaction::keys_of(&it.args).map(|key| (it.namespace, key)));
+            let mut keys = keys.chain(program.watched.iter().map(|it| (it.namespace, &it.key)));
             if step.waits
-                && keys.chain(program.watched.iter().map(|it| &it.key)).any(|key| slot_of(key) < highest)
+                && keys.any(|(namespace, key)| Space::of(program).owner_slot(namespace, key) < highest)
             {
                 return violated(
                     "no cycle of waits can form",
@@ -167,6 +172,7 @@ impl World {
         };
         members.into_iter().zip(results).try_for_each(|((_, member), result)| match member {
             Member::Job(job) => self.end_job(&job, result),
+            Member::Connection(id) => self.on_connection_result(id, 0, result),
             Member::Native(id, _) => self.send_call_reply(node, Reply { id: RequestId(id), result }),
         })
     }

@@ -39,7 +39,7 @@ const TAGS: [&str; 4] = ["{b}", "{c}", "{d}", "{a}"];
 pub const ACCOUNTS: [&str; 6] = ["{b}m0", "{b}m1", "{c}m", "{d}m", "{a}m0", "{a}m1"];
 /// The database that is flushed. No other client uses it.
 const FLUSHED: u8 = 102;
-const WRITE: Access = Access::Write(WriteConsistency::Strong);
+pub(super) const WRITE: Access = Access::Write(WriteConsistency::Strong);
 
 /// The lists in use, each with the number of its appends.
 pub(super) struct Lists {
@@ -52,11 +52,11 @@ pub(super) struct Lists {
 /// A request of a client.
 pub(super) struct Job {
     /// The commands that its replies stand for.
-    commands: Vec<ProgramCommand>,
+    pub commands: Vec<ProgramCommand>,
     /// The read that its condition implies.
     implied: Option<cycles::Access>,
     /// Its position in the history.
-    number: usize,
+    pub number: usize,
 }
 
 impl Lists {
@@ -68,7 +68,11 @@ impl Lists {
         Lists::starting_at(self.current.iter().map(|it| it.0 + 1).max().expect("there are some"))
     }
 
-    fn draw(&mut self, rng: &mut Rng) -> ProgramCommand {
+    pub fn draw_read(&self, rng: &mut Rng) -> ProgramCommand {
+        read_of(rng.pick(&self.current).0)
+    }
+
+    pub fn draw(&mut self, rng: &mut Rng) -> ProgramCommand {
         let position = rng.index(self.current.len());
         let (list, appends) = self.current[position];
         if rng.coin() {
@@ -97,7 +101,7 @@ fn read_of(list: u32) -> ProgramCommand {
     line(0, &if is_string(list) { format!("GET t{list}") } else { format!("LRANGE t{list} 0 -1") })
 }
 
-fn line(namespace: u8, line: &str) -> ProgramCommand {
+pub(super) fn line(namespace: u8, line: &str) -> ProgramCommand {
     ProgramCommand { namespace, args: line.split(' ').map(|word| word.to_owned().into()).collect() }
 }
 
@@ -106,7 +110,7 @@ fn transfer(from: &str, to: &str, rng: &mut Rng) -> Vec<ProgramCommand> {
     vec![line(0, &format!("DECRBY {from} {amount}")), line(0, &format!("INCRBY {to} {amount}"))]
 }
 
-fn audit() -> ProgramCommand {
+pub(super) fn audit() -> ProgramCommand {
     line(0, &format!("MGET {}", ACCOUNTS.join(" ")))
 }
 
@@ -134,7 +138,7 @@ fn program_of(commands: &[ProgramCommand]) -> Program {
     Program { slot: slot_of(&commands[0].args[1]), watched: Vec::new(), commands: commands.to_vec() }
 }
 
-fn number_in<T: std::str::FromStr>(digits: &[u8]) -> Option<T> {
+pub(super) fn number_in<T: std::str::FromStr>(digits: &[u8]) -> Option<T> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
@@ -152,7 +156,7 @@ impl Job {
     fn accesses(&self, replies: &[Value]) -> Vec<cycles::Access> {
         let access = |(at, ProgramCommand { args, .. }): (usize, &ProgramCommand)| {
             let key = number_in(args.get(1)?.strip_prefix(b"t")?)?;
-            match args[0] == "APPEND" || args[0] == "RPUSH" {
+            match ["APPEND", "RPUSH", "PUBLISH"].iter().any(|name| args[0] == name) {
                 true => Some(cycles::Access::Append { key, value: number_in(args[2].strip_suffix(b",")?)? }),
                 false => Some(cycles::Access::Read { key, list: numbers_in(replies.get(at)?) }),
             }
@@ -296,7 +300,7 @@ impl World {
         self.call(Call::new(Owner::Job(job), op), 0);
     }
 
-    fn new_job(&mut self, commands: Vec<ProgramCommand>, implied: Option<cycles::Access>) -> Job {
+    pub(super) fn new_job(&mut self, commands: Vec<ProgramCommand>, implied: Option<cycles::Access>) -> Job {
         let job = Job { commands, implied, number: self.transactions.history.len() };
         let (begun, accesses) = (self.now, job.accesses(&[]));
         self.transactions.history.push(cycles::Transaction { begun, ending: Ending::Unknown, accesses });

@@ -91,7 +91,12 @@ impl Lane {
                 self.pipeline.reroute(|slot| gateway.shard_of_slot(slot));
             }
             let serves = |shard, consistency| gateway.reads(shard, consistency);
-            let outlook = Outlook { longest: self.server.longest, room, serves: &serves };
+            let outlook = Outlook {
+                longest: self.server.longest,
+                room,
+                serves: &serves,
+                has_leader: &|shard| gateway.leader_of(shard).is_some(),
+            };
             let Some(request) = self.pipeline.next(&outlook) else { return };
             self.sent = Some(self.call(&time, request));
             self.receive(cx);

@@ -87,7 +87,10 @@ fn commands_that_arrive_together_become_one_program() {
     let lines = ["PUBLISH news hi", "LPOP a 10", "HDEL b f", "SET c 1", "SORT a STORE d", "GET c"];
     let (mut pipeline, longest) = (Pipeline::default(), Longest { key_bytes: 1 << 10, value_bytes: 1 << 20 });
     lines.into_iter().for_each(|line| pipeline.push(call(&mut client, line)));
-    let op = pipeline.next(&Outlook { longest, room: 1 << 20, serves: &|_, _| true }).unwrap().op;
+    let op = pipeline
+        .next(&Outlook { longest, room: 1 << 20, serves: &|_, _| true, has_leader: &|_| true })
+        .unwrap()
+        .op;
     assert_eq!(summary(&op).1, "RINGKV.ONESHARD RINGKV.BATCH PUBLISH LPOP HDEL SET SORT");
 }
 
