@@ -330,6 +330,11 @@ impl Gateway {
         self.driver.core.borrow().leader_of(shard)
     }
 
+    /// True if a shard has a leader whose node is alive, as far as this core knows.
+    pub fn has_leader(&self, shard: u32) -> bool {
+        self.leader_of(shard).is_some_and(|node| node == self.driver.config.node.id || self.is_alive(node))
+    }
+
     /// True if this node leads a shard.
     pub fn is_local(&self, shard: u32) -> bool {
         self.leader_of(shard) == Some(self.driver.config.node.id)

@@ -95,7 +95,7 @@ impl Lane {
                 longest: self.server.longest,
                 room,
                 serves: &serves,
-                has_leader: &|shard| gateway.leader_of(shard).is_some(),
+                has_leader: &|shard| gateway.has_leader(shard),
             };
             let Some(request) = self.pipeline.next(&outlook) else { return };
             self.sent = Some(self.call(&time, request));
