@@ -68,6 +68,7 @@ fn large_commands_take_effect_whole_or_not_at_all() {
     assert_eq!(client.ask("DBSIZE"), Value::Integer(0));
     assert_eq!(client.ask(&format!("MSET{}", keys(20_000, " 1"))), Value::OK);
     assert_eq!(numbers(&items(client.ask(&format!("MGET{}", keys(20_000, ""))))), [1; 20_000]);
+    assert_eq!(client.ask(&format!("WATCH{}", keys(65_000, ""))), Value::OK);
     assert_eq!(client.ask(&format!("DEL{}", keys(30_000, ""))), Value::Integer(20_000));
 }
 
@@ -127,6 +128,8 @@ fn each_command_of_a_pipeline_across_shards_gets_its_own_reply() {
         );
         assert_eq!(numbers(&[replies[2].clone(), replies[9].clone()]), [1, 2]);
     }
+    let replies = client.ask_all(&["STRLEN a", "STRLEN b", "STRLEN c", "ZINTER 9 a", "STRLEN d"]);
+    assert_eq!((error_of(replies[3].clone()), number(&replies[4])), ("ERR syntax error".to_owned(), 1));
     // These replies are far longer than the connection expects.
     client.ask(&format!("MSET a {long} b {long}"));
     let replies = client.ask_all(&["GET a", "GET b", "STRLEN a"].repeat(40));
@@ -148,6 +151,11 @@ fn messages_keep_their_order_across_channels() {
     }
     let received = Vec::from_iter((0..5 * ROUNDS).map(|_| number(&items(subscriber.read().unwrap())[3])));
     assert!(received.is_sorted(), "{received:?}");
+    let leader = cluster.node(cluster.wait_until_all_shards_have_leaders()[&1]);
+    let committed = || leader.status().unwrap().shard(1).unwrap().committed;
+    let before = committed();
+    publishers[0].ask_all(&["PUBLISH a 1"; 500]);
+    assert!(committed() - before < 100, "the messages of a pipeline share their entries");
 }
 
 #[test]

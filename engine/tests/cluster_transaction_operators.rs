@@ -4,6 +4,7 @@
 use std::fs;
 
 use bytes::Bytes;
+use engine_node::machine::directive::Space;
 use engine_node::machine::transaction::{Attempt, Kind, Prepared, Step};
 use net::ClientConfig;
 use net::blocking::Client;
@@ -15,9 +16,7 @@ use net::slot::slot_of;
 
 use crate::client::Http;
 use crate::cluster_dump;
-use crate::harness::{
-    Cluster, Operator, Redis, SOON, Said, Settings, await_no_locks, key_in, now_ms, shard_of, until,
-};
+use crate::harness::{Cluster, Operator, Redis, SOON, Said, Settings, await_no_locks, key_in, now_ms, until};
 
 /// Returns a client with the cluster secret, because only nodes may send steps.
 fn client_as_node(cluster: &Cluster) -> Client {
@@ -36,12 +35,19 @@ fn start(settings: Settings) -> (Cluster, Operator, Client) {
 
 /// Sends a step to the shard of a key. A prepare sets that key to `new`. Returns the step's entry.
 fn send(client: &Client, step: &Step, key: &Bytes) -> Prepared {
-    let slot = slot_of(key);
-    let mut program = Program::single(slot, 0, vec!["SET".into(), key.clone(), "new".into()]);
-    program.commands.insert(0, step.directive());
-    program.commands.truncate(if step.kind == Kind::Prepare { 2 } else { 1 });
+    send_in((Space::Sharded, 0), client, step, key)
+}
+
+fn send_in((space, namespace): (Space, u8), client: &Client, step: &Step, key: &Bytes) -> Prepared {
+    let slot = space.owner_slot(namespace, key);
+    let mut program = Program::single(slot, namespace, vec!["SET".into(), key.clone(), "new".into()]);
+    program.commands.truncate((step.kind == Kind::Prepare).into());
+    program.commands.splice(..0, [step.directive()].into_iter().chain(space.directive()));
     let op = Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) };
-    match client.call(Target::Shard(shard_of(&client.cluster_map(), key)), op) {
+    let shards = client.cluster_map().shards;
+    let shard =
+        shards.iter().find(|it| it.slots.is_some_and(|it| it.contains(slot))).expect("each slot has one");
+    match client.call(Target::Shard(shard.id), op) {
         Ok(Answer::Executed { index, replies: Some(_), .. }) => Prepared { slot, index },
         other => panic!("{other:?}"),
     }
@@ -160,4 +166,40 @@ fn backup_get_and_recover_handle_open_parts() {
     client.put(undecided.clone(), "later").expect("a write");
     ["load committed.dump", "load undecided.dump"].into_iter().for_each(|line| _ = operator.run(0, line));
     assert_eq!([&committed, &undecided].map(|key| value_of(&client, key)), ["new", "old"]);
+}
+
+#[test]
+fn open_part_in_a_redis_database_is_seen_or_awaited() {
+    let (cluster, operator, client) =
+        start(Settings { nodes: 1, shards: 2, one_shard: true, ..Settings::steady() });
+    let (key, connect) = (Bytes::from("k"), || Redis::when_serving(cluster.node(1).resp_one_shard, 9));
+    let backup = operator.start_backup("");
+    operator.wait_for_present();
+    let attempt = Attempt { id: 1, began_ms: now_ms(), home: 0, patience_ms: u16::MAX };
+    let send = |database, kind, parts| {
+        send_in((Space::OneShard, database), &client, &Step::new(kind, attempt, parts), &key)
+    };
+    let parts = vec![send(9, Kind::Prepare, Vec::new())];
+    send(0, Kind::Decide, parts.clone());
+    operator.wait_for_present();
+    drop(backup);
+    operator.run(0, "backup get URL --key key --one-shard --namespace 9 --dump backup.dump k");
+    operator.run(0, "dump --one-shard --namespace 9 live.dump");
+
+    let reads = ["KEYS *", "DBSIZE", "RANDOMKEY", "EVAL return(redis.call('GET','k')) 0"];
+    let waiting = reads.map(|read| {
+        let mut redis = connect();
+        redis.send(&[read]);
+        redis
+    });
+    std::thread::sleep(std::time::Duration::from_millis(200));
+    send(9, Kind::Finish, parts);
+    let expected =
+        [Value::Array(vec![Value::bulk("k")]), Value::Integer(1), Value::bulk("k"), Value::bulk("new")];
+    assert_eq!(waiting.map(|mut redis| redis.read().expect("a reply")), expected);
+    for dump in ["backup.dump", "live.dump"] {
+        connect().ask("DEL k");
+        operator.run(0, &format!("load {dump}"));
+        assert_eq!(connect().ask("GET k"), Value::bulk("new"), "{dump}");
+    }
 }

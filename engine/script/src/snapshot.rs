@@ -54,7 +54,14 @@ impl Snapshot {
         let pop_same = |position| {
             let is_nan = |item| matches!(item, Item::Number(number) if number.is_nan());
             let (new, old) = (lua.get(-1), lua.push_element(self.values, position));
-            let is_same = lua.is_equal(-1, -2) || (is_nan(old) && is_nan(new));
+            // The body of a library cannot see `cjson`, so a function may fetch it at its first call. That is no state.
+            let is_constant = || match new {
+                Item::Table => lua.is_read_only(-2),
+                Item::Function => !lua.push_upvalue(-2, 1),
+                _ => false,
+            };
+            let is_same =
+                lua.is_equal(-1, -2) || (is_nan(old) && is_nan(new)) || (old == Item::Nil && is_constant());
             lua.set_top(object);
             is_same
         };

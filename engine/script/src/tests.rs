@@ -183,7 +183,7 @@ fn functions_cannot_change_their_library() {
     let mut call = |body: &str| {
         let source = format!(
             "#!lua name=lib
-            local calls, unset, nan, t = 0, nil, 0/0, {{1, a = 'x', inner = {{}}, api = redis}}
+            local lazy local calls, unset, nan, t = 0, nil, 0/0, {{1, a = 'x', inner = {{}}, api = redis}}
             t.t = t
             local function count() calls = calls + 1 return calls end
             function t.method() unset = true end
@@ -198,6 +198,8 @@ fn functions_cannot_change_their_library() {
         "count() error('late')",
         "pcall(coroutine.wrap(count))",
         "count = nil",
+        "lazy = (lazy or 0) + 1",
+        "local n = 0 lazy = lazy or function() n = n + 1 end",
         "t.a = 'y'",
         "t.a, t.b = nil, 'x'",
         "table.remove(t)",
@@ -209,6 +211,8 @@ fn functions_cannot_change_their_library() {
     }
     for body in [
         "return nan ~= nan and t.t[1]",
+        "lazy = lazy or cjson.decode return lazy('1')",
+        "lazy = lazy or string return lazy.len('a')",
         "local own = calls local function add() own = own + 1 end add() return own",
         "local result = count() calls = 0 return result",
         "for i = 1, 99 do t[-i] = i end for i = 1, 99 do t[-i] = nil end return 1",

@@ -15,7 +15,7 @@ NAME = "shop"
 SHARDS = 4
 # The sizes of `ringkv demo`, in MiB. All other settings keep their defaults.
 SIZES = {
-    "wal": {"segment_bytes": 17, "retain_bytes": 68, "cache_bytes": 32},
+    "wal": {"segment_bytes": 33, "retain_bytes": 132, "cache_bytes": 32},
     "storage": {"cache_bytes": 64, "write_buffer_bytes": 32, "free_bytes_min": 96},
 }
 

@@ -330,9 +330,9 @@ impl Gateway {
         self.driver.core.borrow().leader_of(shard)
     }
 
-    /// True if a shard has a leader whose node is alive, as far as this core knows.
+    /// True if a shard has a leader to whose node this core is connected.
     pub fn has_leader(&self, shard: u32) -> bool {
-        self.leader_of(shard).is_some_and(|node| node == self.driver.config.node.id || self.is_alive(node))
+        self.leader_of(shard).is_some_and(|node| node == self.driver.config.node.id || self.is_linked(node))
     }
 
     /// True if this node leads a shard.

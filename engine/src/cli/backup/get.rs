@@ -334,8 +334,7 @@ pub(super) async fn build(
 impl Wanted {
     /// Returns the parts of transactions that lock a wanted key.
     fn parts<'a>(&'a self, open: &'a Open) -> impl Iterator<Item = &'a Arc<Part>> {
-        let parts = open.parts.values().filter(|_| self.database.space == Space::Sharded);
-        parts.filter(|part| part.keys.iter().any(|key| self.has(key)))
+        open.parts.values().filter(|part| part.keys.iter().any(|key| self.has(key)))
     }
 
     /// Returns the hash slot of all wanted keys, if they have one. A prefix may contain their hash tag.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Invariants:
-//! - Only `Pop` and `Restore` write, so an empty queue costs no log entry.
+//! - Only `Pop` and `Restore` write, so the wait for an empty queue costs no log entry.
 //! - A wait names the versions of a state in which there was nothing to take. The leader answers at once if they have
 //!   changed, so no wake-up is lost.
 //! - Every wait of a command has the same `since_us`, so it keeps its place in the queue.

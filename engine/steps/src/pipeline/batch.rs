@@ -18,7 +18,7 @@ use super::patience::POPS;
 use super::{Call, scripted};
 use crate::machine::directive::{self, Space};
 use crate::machine::early::MixedBatch;
-use crate::machine::names::{BATCH, MULTI};
+use crate::machine::names::BATCH;
 use crate::machine::pipeline;
 use crate::machine::redis::table;
 use crate::scripting::has_scripts;
@@ -195,14 +195,12 @@ pub fn mark(batch: &mut Op) {
         unreachable!("a batch of puts and deletes needs no mark")
     };
     let first = directive::split(program).0.len();
-    let ProgramCommand { namespace, args } =
-        &program.commands[first + usize::from(program.commands[first].args[0] == MULTI)];
     let key = program.commands[first..]
         .iter()
         .find_map(|it| table::keys(table::lookup(&it.args[0])?, &it.args).ok()?.next());
-    // Without a key, the first command is routed by its channel, or is for a one-shard database, where any key will do.
-    let key = key.or(args.get(1)).unwrap_or(&args[0]).clone();
-    let mark = ProgramCommand { namespace: *namespace, args: vec![Bytes::from(BATCH), key] };
+    // The empty key has the slot of the messages, and in a Redis database any key will do.
+    let args = vec![Bytes::from(BATCH), key.cloned().unwrap_or_default()];
+    let mark = ProgramCommand { namespace: program.commands[first].namespace, args };
     program.commands.insert(first, mark);
 }
 

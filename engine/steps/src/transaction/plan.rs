@@ -268,6 +268,10 @@ impl Plan {
         }
     }
 
+    pub fn home(&self) -> u16 {
+        self.home
+    }
+
     pub fn members(&self) -> usize {
         self.members.len()
     }
@@ -292,6 +296,10 @@ impl Plan {
 
     pub(super) fn is_pipeline(&self) -> bool {
         self.marks > 0
+    }
+
+    pub(super) fn has_keyless_command(&self) -> bool {
+        self.pieces.iter().any(|piece| piece.slot.is_none())
     }
 
     pub(super) fn only_watches(&self) -> bool {

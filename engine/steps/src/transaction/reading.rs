@@ -40,13 +40,14 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// Each command of the plan must have keys, and only read them.
+    /// The commands of the plan must only read.
     pub fn new(plan: Plan) -> Reading {
         Reading { plan, tries: 0, parts: Vec::new(), replies: Vec::new() }
     }
 
     pub fn begin(&mut self, shard_of: &dyn Fn(u16) -> u32) -> Progress {
-        if self.tries == TRIES_MAX {
+        // A malformed command may have no keys. Only a decision has room for its error.
+        if self.tries == TRIES_MAX || self.plan.has_keyless_command() {
             return self.lock();
         }
         (self.tries, self.replies) = (self.tries + 1, vec![None; self.plan.piece_count()]);

@@ -237,7 +237,8 @@ impl Gateway {
             .expect("it has one");
         plan.prefer_home(|slot| self.driver.calls.transactions.recent.borrow().is_hot(*slot));
         // While a shard has no leader, the transaction could only keep keys of the others locked.
-        let (shards, mut pause) = (self.shards_of(&plan), MAP_PAUSE);
+        let (mut shards, mut pause) = (self.shards_of(&plan), MAP_PAUSE);
+        shards.push(self.shard_of_slot(plan.home()));
         while let Some(shard) = shards.iter().find(|shard| !self.has_leader(**shard)) {
             if Instant::now() >= terms.deadline {
                 let why = format!("shard {shard} has no leader, so the transaction had no effect");

@@ -234,7 +234,7 @@ impl Findings {
             }
             "string" if is_large => (
                 &mut self.obstacles,
-                "SET takes at most 16 MiB by default".to_owned(),
+                "a string is too long for SET".to_owned(),
                 "; raise limits.value_bytes_max, up to 64 MiB",
             ),
             _ if is_large => (

@@ -358,8 +358,8 @@ fn restore_takes_what_a_newer_server_has_dumped() {
 #[test]
 fn watched_keys_are_part_of_the_transaction() {
     let mut client = Client::plain();
-    let Action::Watch(calls, keys) = client.say("WATCH foo foo{foo} foo") else { panic!() };
-    assert_eq!((calls.len(), keys.len()), (2, 2));
+    let Action::Watch(call, keys) = client.say("WATCH foo foo{foo} foo") else { panic!() };
+    assert_eq!((call.spans, keys.len()), (false, 2));
     keys.into_iter().for_each(|(namespace, key)| client.session.watched.add(namespace, key, 7));
     assert_eq!(client.reply("WATCH foo"), Value::OK, "it keeps the version it had");
     client.reply("MULTI");

@@ -47,8 +47,8 @@ fn exec_executes_nothing_after_a_failed_watch() {
 fn watched_keys_are_bounded() {
     let mut client = Client::plain();
     let watch = |count, length| String::from_iter((0..count).map(|key| format!(" {key:0length$}")));
-    let Action::Watch(call, keys) = client.say(&format!("WATCH{}", watch(100_000, 8))) else { panic!() };
-    assert!(call.spans && keys.len() == 100_000);
+    let Action::Watch(call, keys) = client.say(&format!("WATCH{}", watch(65_000, 8))) else { panic!() };
+    assert!(call.spans && keys.len() == 65_000);
     for too_many in [watch(140_000, 8), watch(200, 60_000)] {
         assert!(client.error(&format!("WATCH{too_many}")).contains("watch fewer keys"));
         assert!(is_aborted(&exec(&mut client, &["SET bar 1"])));
