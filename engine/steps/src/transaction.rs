@@ -11,6 +11,7 @@
 //!
 //! Invariants:
 //! - An attempt waits long for a lock only while it holds none in a shard of higher slots, so no cycle of waits can last.
+//! - A [wide](Plan::is_wide) attempt prepares all parts at once, also its home's. It waits only briefly, and only for older wide ones.
 //! - After a decision was sent, only the home's log says that the attempt has aborted.
 //! - Another attempt begins only if the last one has certainly not committed.
 //! - With a client's session, every answer comes from the home's log. A retry sees its own writes, so its checks prove nothing.
@@ -37,6 +38,10 @@ use crate::machine::transaction::{Attempt, Decision, Kind, Part, Prepared, REPLY
 /// The time that the shards give a first attempt, and more for each shard of it. It exceeds the wait for a lock.
 const PATIENCE_MS: u16 = 1_500;
 const PATIENCE_PER_SHARD_MS: u16 = 100;
+/// Number of wide attempts before an ordered one, which takes a commit for each shard.
+const WIDE_ATTEMPTS_MAX: u32 = 4;
+/// Follows the limit on the replies in the note of a wide attempt's prepare.
+const WIDE: u8 = b'w';
 const NOT_IN_TIME: &str = "a shard has not prepared the transaction in time, so it had no effect";
 
 /// The result of a step. [`Refusal::may_have_executed`] must be true if any copy of the step may take effect.
@@ -98,6 +103,8 @@ pub struct Coordinator {
     attempt: Attempt,
     /// False while attempts prepare all parts at once, and give up at the first lock.
     is_ordered: bool,
+    /// Number of the wide attempts so far.
+    wide_attempts: u32,
     /// The first and the last slot of each part that is not prepared yet, in order; and those of the decision's own commands.
     unprepared: Vec<(u16, u16)>,
     own: Option<(u16, u16)>,
@@ -127,6 +134,7 @@ impl Coordinator {
             then: State::Done,
             attempt: Attempt::default(),
             is_ordered: false,
+            wide_attempts: 0,
             unprepared: Vec::new(),
             own: None,
             decision_waits: true,
@@ -191,7 +199,9 @@ impl Coordinator {
                 let held: usize = self.replies.iter().flatten().map(Bytes::len).sum();
                 let share =
                     u32::try_from(REPLY_BYTES_MAX.saturating_sub(held) / count).expect("the limit is small");
-                let step = Step { waits, note: share.to_le_bytes().to_vec().into(), ..step(Kind::Prepare) };
+                let is_wide = self.wide_attempts > 0 && !self.is_ordered;
+                let note = share.to_le_bytes().into_iter().chain(is_wide.then_some(WIDE)).collect();
+                let step = Step { waits, note, ..step(Kind::Prepare) };
                 let parts = self.unprepared.iter().take(count);
                 parts.map(|slots| self.plan.program(&step, slots.0, Some(*slots))).collect()
             }
@@ -253,7 +263,9 @@ impl Coordinator {
         };
         // A home that is out of order may wait only as a part.
         let is_last = at_home.is_none_or(|at| at + 1 == parts.len());
-        self.own = at_home.filter(|_| is_last || !self.is_ordered).map(|at| parts.remove(at));
+        let is_wide = !self.is_ordered && self.plan.is_wide(parts.len());
+        self.wide_attempts += u32::from(is_wide);
+        self.own = at_home.filter(|_| !is_wide && (is_last || !self.is_ordered)).map(|at| parts.remove(at));
         self.decision_waits = is_last || self.is_ordered;
         self.is_ordered |= is_last && parts.len() <= 1;
         self.state = if parts.is_empty() { State::Decide(Kind::Decide) } else { State::Prepare };
@@ -269,7 +281,10 @@ impl Coordinator {
                 Ok(Answer::Executed { replies: Some(error), .. }) if Replies::are_discarded(&error) => {
                     // In an ordered attempt, a part may have the share of the replies that the others leave.
                     match is_shared {
-                        true => _ = refusal.get_or_insert(Refusal::Conflict { why: LOCKED.to_owned() }),
+                        true => {
+                            self.wide_attempts = WIDE_ATTEMPTS_MAX;
+                            refusal.get_or_insert(Refusal::Conflict { why: LOCKED.to_owned() });
+                        }
                         false => (has_failed, self.exceeded) = (true, error),
                     }
                 }
@@ -391,7 +406,8 @@ impl Coordinator {
             Refusal::Conflict { why } if why == SEVERAL_SHARDS => self.then = State::Pause,
             // The other members must not wait for a key that stays locked.
             Refusal::Conflict { why } if why == LOCKED && !(self.is_ordered && self.plan.members() > 1) => {
-                (self.then, self.is_ordered) = (State::Begin, true);
+                self.is_ordered |= !(1..WIDE_ATTEMPTS_MAX).contains(&self.wide_attempts);
+                self.then = State::Begin;
             }
             _ => self.refuse(refusal),
         }
@@ -422,6 +438,13 @@ impl Coordinator {
             freshness: None,
         })
     }
+}
+
+/// True if a prepare of this attempt may wait briefly for the `other` prepare, although it is out of order. The older attempt then never waits
+/// for the younger one.
+pub fn may_wait_for(attempt: Attempt, other: &Step) -> bool {
+    other.note.get(4) == Some(&WIDE)
+        && (other.attempt.began_ms, other.attempt.id) < (attempt.began_ms, attempt.id)
 }
 
 fn alone(step: &Step, slot: u16) -> Program {

@@ -31,6 +31,8 @@ pub const ONE_DATABASE_NEEDED: &str =
 const INTERNAL: [&str; 6] = [IF, VERSION, WATCH, COPY_IN, MOVE_IN, MOVE_OUT];
 /// Limit on the arguments of the commands. A step has up to four more in its directives.
 const ARGS_MAX: u32 = PROGRAM_ARGS_MAX - 4;
+/// Number of shards from which on transactions share their attempts with those of other shards.
+const WIDE_SHARDS: usize = 3;
 /// A slot is hot if it is this often among so many recent ones.
 const HOT_USES: usize = 4;
 const RECENT_SLOTS: usize = 128;
@@ -248,6 +250,12 @@ impl Plan {
             && self.pieces.iter().all(|piece| piece.has_reply() && !is_version(&piece.command.args))
     }
 
+    /// True if it may join, and has many of these `shards`. Few others have the same ones, so all such transactions share attempts.
+    /// Those have many keys, and often meet a lock.
+    pub fn is_wide(&self, shards: usize) -> bool {
+        shards >= WIDE_SHARDS && self.may_join()
+    }
+
     /// Appends the members of another plan. Both [may join](Self::may_join).
     #[must_use]
     pub fn joined(mut self, other: Plan) -> Plan {
@@ -300,6 +308,14 @@ impl Plan {
 
     pub(super) fn has_keyless_command(&self) -> bool {
         self.pieces.iter().any(|piece| piece.slot.is_none())
+    }
+
+    /// True if the versions of its keys decide all replies. The fields of a hash expire without a new version.
+    pub(super) fn reads_only_strings(&self) -> bool {
+        let is_known = |name: &Bytes| {
+            ["get", "mget", "exists", "touch"].iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
+        };
+        self.watched.is_empty() && self.pieces.iter().all(|piece| is_known(&piece.command.args[0]))
     }
 
     pub(super) fn only_watches(&self) -> bool {

@@ -2,9 +2,11 @@
 //!
 //! The first round reads the values with their versions, and the second checks the versions. If none has changed, all keys had these
 //! values between the two rounds. Both wait for locks, so no transaction that was committed then can be missing in one shard.
+//!
+//! Only the check must be linearizable. So the first try reads strings from the nearest replica, which needs no majority.
 
 use bytes::Bytes;
-use net::protocol::{Answer, Oversize, Program, ProgramCommand, Refusal, Watched};
+use net::protocol::{Answer, Oversize, Program, ProgramCommand, ReadConsistency, Refusal, Watched};
 use net::resp::{Value, decode_value};
 use raft::mutation::Mutation;
 
@@ -16,13 +18,13 @@ use crate::machine::names::{BATCH, VERSION, WATCH};
 use crate::machine::transaction::keys_of;
 
 /// Number of tries after which the transaction locks its keys.
-const TRIES_MAX: u32 = 2;
+const TRIES_MAX: u32 = 3;
 
 /// What the owner of a [`Reading`] must do next.
 #[derive(Debug)]
 pub enum Progress {
     /// Send these reads side by side, and pass all results to [`Reading::on_results`].
-    Send(Vec<Program>),
+    Send(Vec<Program>, ReadConsistency),
     /// Run this plan with a coordinator.
     Lock(Plan),
     Done(StepResult),
@@ -32,6 +34,7 @@ pub enum Progress {
 #[derive(Debug)]
 pub struct Reading {
     plan: Plan,
+    consistency: ReadConsistency,
     tries: u32,
     /// The slots of each part of the first round, and the program that will check it. Empty during the second round.
     parts: Vec<((u16, u16), Program)>,
@@ -41,8 +44,8 @@ pub struct Reading {
 
 impl Reading {
     /// The commands of the plan must only read.
-    pub fn new(plan: Plan) -> Reading {
-        Reading { plan, tries: 0, parts: Vec::new(), replies: Vec::new() }
+    pub fn new(plan: Plan, consistency: ReadConsistency) -> Reading {
+        Reading { plan, consistency, tries: 0, parts: Vec::new(), replies: Vec::new() }
     }
 
     pub fn begin(&mut self, shard_of: &dyn Fn(u16) -> u32) -> Progress {
@@ -54,7 +57,9 @@ impl Reading {
         let parts = self.plan.parts(shard_of);
         // A version that is a little old can only make a transaction fail.
         let is_checked = parts.len() > 1 && !self.plan.only_watches();
-        Progress::Send(parts.into_iter().map(|slots| self.add_part(slots, is_checked)).collect())
+        let is_stale = is_checked && self.tries == 1 && self.plan.reads_only_strings();
+        let programs = parts.into_iter().map(|slots| self.add_part(slots, is_checked)).collect();
+        Progress::Send(programs, if is_stale { ReadConsistency::Stale } else { self.consistency })
     }
 
     /// Returns the first program of a part.
@@ -104,6 +109,8 @@ impl Reading {
                 Err(Refusal::TooLarge { what: Oversize::Batch | Oversize::Request, .. }) => {
                     return self.lock();
                 }
+                // The nearest replica may be damaged.
+                Err(Refusal::Internal { .. }) if self.tries == 1 => return self.begin(shard_of),
                 Err(refusal) => return Progress::Done(Err(refusal)),
             }
         }
@@ -123,7 +130,7 @@ impl Reading {
         if parts.len() == 1 || self.plan.only_watches() || Mutation::ReadSkipsCheck.is_active() {
             return self.answer();
         }
-        Progress::Send(parts.into_iter().map(|(_, check)| check).collect())
+        Progress::Send(parts.into_iter().map(|(_, check)| check).collect(), self.consistency)
     }
 
     /// Keeps the replies of a part, and gives its check the versions. Returns `None` if the part has met a limit.

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use net::map::SlotRange;
-use net::protocol::{ProgramCommand, SessionStamp, Watched};
+use net::protocol::{ProgramCommand, ReadConsistency, SessionStamp, Watched};
 use net::slot::slot_of;
 use raft::{ConfState, EntryKind};
 
@@ -337,9 +337,9 @@ fn replies_of_all_parts_share_one_limit() {
     let keys = Vec::from_iter((0..16).map(|at| format!("{{{}}}{at}", ["b", "c", "d", "a"][at % 4])));
     keys.iter().for_each(|key| _ = shards.say(&format!("SETRANGE {key} 100000 x")));
     let mut reading = coordinator(program(&format!("MGET {}", keys.join(" "))), None);
-    let share = |program: &Program| u32::from_le_bytes(step_of(program).note[..].try_into().unwrap());
+    let share = |program: &Program| u32::from_le_bytes(step_of(program).note[..4].try_into().unwrap());
     let mut prepares = shards.next(&mut reading);
-    assert_eq!(Vec::from_iter(prepares.iter().map(share)), [(128 << 20) / 3; 3]);
+    assert_eq!(Vec::from_iter(prepares.iter().map(share)), [(128 << 20) / 4; 4]);
     let starve = |program: &mut Program| {
         program.commands[0] = Step { note: vec![1, 0, 0, 0].into(), ..step_of(program) }.directive();
     };
@@ -417,4 +417,76 @@ fn members_share_an_attempt_unless_one_is_refused() {
     shards.next(&mut refused);
     refused.on_results(vec![Err(Refusal::DiskFull { why: String::new() })]);
     assert_eq!(refused.take_outcome(), Some(Outcome::Separately));
+}
+
+#[test]
+fn wide_attempts_wait_only_for_older_wide_ones_and_end_in_order() {
+    let mut shards = Shards::new();
+    let mut first_steps = |lines| {
+        shards.now_ms += 1;
+        Vec::from_iter(shards.next(&mut coordinator(program(lines), None)).iter().map(step_of))
+    };
+    let [narrow, older, younger] =
+        ["INCR a; INCR b", "MSET a 1 b 1 c 1", "MSET a 2 b 2 d 2"].map(&mut first_steps);
+    assert_eq!([narrow.len(), older.len()], [1, 3]);
+    assert!(may_wait_for(younger[0].attempt, &older[0]));
+    assert!(!may_wait_for(older[0].attempt, &younger[0]) && !may_wait_for(younger[0].attempt, &narrow[0]));
+    let mut transaction = coordinator(program("MSET a 1 b 1 c 1"), None);
+    let counts = [(); 5].map(|()| {
+        let count = shards.next(&mut transaction).len();
+        transaction.on_results(vec![Err(Refusal::Conflict { why: LOCKED.to_owned() }); count]);
+        count
+    });
+    assert_eq!(counts, [3, 3, 3, 3, 1]);
+}
+
+#[test]
+fn reading_repeats_after_a_change_and_locks_at_last() {
+    for (changes, expected) in [(0, "*2 _ _"), (2, "*2 $1 2 _"), (3, "lock")] {
+        let mut shards = Shards::new();
+        let mut reading =
+            Reading::new(Plan::new(&program("MGET a b")).unwrap(), ReadConsistency::Linearizable);
+        let (mut progress, mut consistencies) = (reading.begin(&shard_of), Vec::new());
+        while let Progress::Send(programs, consistency) = progress {
+            let results = programs.into_iter().map(|it| shards.apply(it)).collect();
+            if consistencies.len() % 2 == 0 && consistencies.len() < 2 * changes {
+                shards.say("INCR a");
+            }
+            consistencies.push(consistency);
+            progress = reading.on_results(results, &shard_of);
+        }
+        assert_eq!(
+            if let Progress::Done(result) = &progress { text(result) } else { "lock".to_owned() },
+            expected
+        );
+        assert!(consistencies[1..].iter().all(|it| *it == ReadConsistency::Linearizable));
+    }
+}
+
+#[test]
+fn move_whose_value_cannot_be_stored_keeps_its_source() {
+    let mut shards = Shards::new();
+    let mut send = |op| {
+        let net::protocol::Op::Execute { program, .. } = op else { panic!("{op:?}") };
+        let mut transaction = Coordinator::new(Plan::new(&program).unwrap(), 0);
+        while !shards.round(&mut transaction).is_empty() {}
+        let Some(Outcome::Answers(mut answers)) = transaction.take_outcome() else { panic!() };
+        answers.remove(0).unwrap()
+    };
+    let mut set = program("SET k v");
+    set.commands.insert(0, directive::new(directive::ONE_SHARD, []));
+    send(net::protocol::Op::Execute {
+        program: set,
+        consistency: net::protocol::Access::Read(ReadConsistency::Stale),
+    });
+    let transfer = Transfer::of(0, &["MOVE", "k", "9"].map(Bytes::from)).unwrap();
+    let write = transfer.on_read(send(transfer.read())).unwrap();
+    let mut damaged = write.clone();
+    let net::protocol::Op::Execute { program, .. } = &mut damaged else { panic!() };
+    program.commands.last_mut().unwrap().args[3] = "no dump".into();
+    assert!(
+        matches!(Transfer::on_written(send(damaged)), Some(Value::Error(text)) if text.starts_with("ERR "))
+    );
+    assert_eq!(Transfer::on_written(send(write.clone())), Some(Value::Integer(1)));
+    assert_eq!(Transfer::on_written(send(write)), None);
 }

@@ -4,7 +4,7 @@
 //! replicas from the commit. So neither a write that is answered early nor a read that races the apply thread can miss one.
 
 use std::collections::btree_map::Entry as Slot;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
@@ -16,9 +16,9 @@ use serde::Serialize;
 use super::Scan;
 use super::read_task::{Query, program_keys};
 use crate::convert::LOCKED;
-use crate::machine::command::is_step;
+use crate::machine::command::{decode, is_step};
 use crate::machine::directive::Space;
-use crate::machine::transaction::{Attempt, Decision, Open, Part, has_patterns, lists_keys};
+use crate::machine::transaction::{Attempt, Decision, Open, Part, Step, has_patterns, lists_keys};
 use crate::machine::{early, names};
 use crate::store::StorageEngine;
 use crate::transaction::Coordinator;
@@ -141,6 +141,12 @@ impl Locks {
 
     pub(crate) fn has_attempt(&self, id: u128) -> bool {
         self.parts.values().any(|part| part.item.attempt.id == id)
+    }
+
+    /// Returns the prepares that have locked one of these keys.
+    pub(crate) fn holders(&self, keys: &BTreeSet<Bytes>) -> impl Iterator<Item = Step> {
+        let parts = self.parts.values().filter(|part| part.item.keys.iter().any(|key| keys.contains(key)));
+        parts.filter_map(|part| Step::logged(&decode(&part.item.payload).ok()?.program?))
     }
 
     pub(crate) fn has_slot(&self, slot: u16) -> bool {

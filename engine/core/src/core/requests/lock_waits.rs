@@ -23,10 +23,11 @@ use crate::core::{Busy, Core, Effect, Origin, wait_max};
 use crate::machine::directive::{self, Space};
 use crate::machine::transaction::{Kind, Step, has_patterns, keys_of, lists_keys};
 use crate::scripting::{has_scripts, request};
+use crate::transaction::may_wait_for;
 
 /// The waiting requests of a core may take 1/N of the limit on writes in flight.
 const WAITING_PART: u64 = 4;
-/// The wait of a decision that is out of order. If it gave up at once, its next attempt would lock the key too, and a hot key
+/// The wait of a step that is out of order. If a decision gave up at once, its next attempt would lock the key too, and a hot key
 /// would never become free.
 const BRIEF_WAIT: Nanos = Nanos::from_millis(100);
 /// Time after which a queue is looked at even if no lock has ended.
@@ -63,7 +64,7 @@ struct Needs {
 struct Waiting {
     origin: Origin,
     request: Request,
-    step: Option<Kind>,
+    step: Option<Step>,
     needs: Needs,
     bytes: u64,
     until: Nanos,
@@ -113,7 +114,7 @@ pub(super) fn scripted_slots(program: &Program) -> impl Iterator<Item = u16> {
 
 impl Waiting {
     fn is_prepare(&self) -> bool {
-        self.step == Some(Kind::Prepare)
+        self.step.as_ref().is_some_and(|it| it.kind == Kind::Prepare)
     }
 
     fn is_blocked(&self, queue: &Queue, locks: &Locks, scripts: &Scripts, now: Nanos) -> bool {
@@ -128,6 +129,22 @@ impl Waiting {
         (is_locked && !(self.step.is_none() && Mutation::WriteIgnoresLock.is_active()))
             || slots.iter().any(|slot| locks.has_slot(*slot) || queue.prepared_slots.contains(slot))
             || (self.is_prepare() && (!locks.has_room(now) || ahead.is_all || is_wanted()))
+    }
+
+    /// True for a prepare that is out of order, and might close a cycle of waits.
+    fn must_give_up(&self, queue: &Queue, locks: &Locks) -> bool {
+        let (Some(step), keys) =
+            (self.step.as_ref().filter(|it| self.is_prepare() && !it.waits), &self.needs.keys)
+        else {
+            return false;
+        };
+        let ahead = queue
+            .waiting
+            .iter()
+            .filter(|it| !it.needs.keys.is_disjoint(keys))
+            .filter_map(|it| it.step.clone());
+        let mut others = locks.holders(keys).chain(ahead).peekable();
+        others.peek().is_none() || !others.all(|other| may_wait_for(step.attempt, &other))
     }
 
     /// The library of clients repeats a request that is unavailable. A coordinator must first drop its other locks.
@@ -235,17 +252,17 @@ impl Core {
         } else {
             wait_max(self.config.tuning.request_timeout)
         });
-        let waiting = Waiting { origin, request, step: step.map(|it| it.kind), needs, bytes, until };
+        let waiting = Waiting { origin, request, step, needs, bytes, until };
         let (waits, empty) = (&mut self.lock_waits, Queue::default());
-        if !waiting.is_blocked(waits.queues.get(&shard).unwrap_or(&empty), &replica.locks, &self.scripts, now)
-        {
+        let queue = waits.queues.get(&shard).unwrap_or(&empty);
+        if !waiting.is_blocked(queue, &replica.locks, &self.scripts, now) {
             return self.on_unlocked(origin, waiting.request);
         }
         replica
             .locks
             .note_wait(waiting.needs.keys.iter().find(|key| replica.locks.has_key(key)).map(|key| &key[..]));
         let is_full = waits.bytes >= self.config.inflight_bytes_max / WAITING_PART;
-        if is_full || (is_brief && waiting.is_prepare()) {
+        if is_full || waiting.must_give_up(queue, &replica.locks) {
             self.counters.refused += u64::from(is_full);
             return self.answer(
                 origin,

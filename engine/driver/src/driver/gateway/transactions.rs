@@ -3,6 +3,7 @@
 //!
 //! A key is locked for several commits, so a hot one could serve only some hundred attempts per second. The transactions of the same
 //! shards therefore form a **line**: while one attempt is under way, the next ones gather, and then share an attempt.
+//! All [wide](Plan::is_wide) transactions form one line.
 
 use std::cell::{Cell, RefCell};
 use std::collections::btree_map::Entry;
@@ -12,9 +13,7 @@ use std::time::{Duration, Instant};
 
 use flume::Sender;
 use net::credentials::random_bytes;
-use net::protocol::{
-    Access, Answer, Op, Program, ReadConsistency, Refusal, Reply, Request, WriteConsistency,
-};
+use net::protocol::{Access, Answer, Op, Program, Refusal, Reply, Request, WriteConsistency};
 
 use super::forward::PATIENCE;
 use super::{Call, Gateway, GatewayError, Mode, Receipts, State, needs_patience};
@@ -30,6 +29,7 @@ use crate::transaction::{
 /// Limits on the members of one attempt, and on their size.
 const MEMBERS_MAX: usize = 128;
 const JOINED_BYTES_MAX: usize = 128 << 10;
+const WIDE_BYTES_MAX: usize = 1 << 20;
 /// A transaction with more arguments may take as long as a long command.
 const SHORT_ARGS_MAX: usize = 16 << 10;
 /// Time after which an attempt no longer keeps its line waiting.
@@ -48,7 +48,7 @@ const RESOLVING_MAX: usize = 256;
 /// The transactions of a core.
 #[derive(Default)]
 pub(super) struct Transactions {
-    /// The waiting members of each line that has an attempt under way, by its shards.
+    /// The waiting members of each line that has an attempt under way, by its shards; by none if they are wide.
     lines: RefCell<BTreeMap<Vec<u32>, Vec<Member>>>,
     /// The fingerprints of the coordinators that leaders have started.
     resolving: RefCell<BTreeSet<u64>>,
@@ -121,7 +121,7 @@ impl Gateway {
             return State::Sent(Box::pin(async { result.await.map_err(|it| error_of_step(it, true)) }));
         };
         State::Sent(Box::pin(async move {
-            let result = match gateway.read(Reading::new(plan), consistency).await {
+            let result = match gateway.read(Reading::new(plan, consistency)).await {
                 Ok(result) => result,
                 Err(plan) => line_up(&gateway, plan).await,
             };
@@ -130,12 +130,12 @@ impl Gateway {
     }
 
     /// Runs a transaction that only reads. Returns its plan if it must lock its keys.
-    async fn read(&self, mut reading: Reading, consistency: ReadConsistency) -> Result<StepResult, Plan> {
+    async fn read(&self, mut reading: Reading) -> Result<StepResult, Plan> {
         let shard_of = |slot| self.shard_of_slot(slot);
         let mut progress = reading.begin(&shard_of);
         loop {
-            let programs = match progress {
-                Progress::Send(programs) => programs,
+            let (programs, consistency) = match progress {
+                Progress::Send(programs, consistency) => (programs, consistency),
                 Progress::Lock(plan) => return Err(plan),
                 Progress::Done(result) => return Ok(result),
             };
@@ -185,8 +185,11 @@ impl Gateway {
         if !member.plan.may_join() || member.receipts.is_some() {
             return self.attempt_alone(member);
         }
-        let (shards, mut lines) =
+        let (mut shards, mut lines) =
             (self.shards_of(&member.plan), self.driver.calls.transactions.lines.borrow_mut());
+        if member.plan.is_wide(shards.len()) {
+            shards.clear();
+        }
         let is_new = !lines.contains_key(&shards);
         lines.entry(shards.clone()).or_default().push(member);
         drop(lines);
@@ -203,12 +206,12 @@ impl Gateway {
                 let Some(waiting) = lines.get_mut(&shards).filter(|waiting| !waiting.is_empty()) else {
                     return drop(lines.remove(&shards));
                 };
-                let mut bytes = 0;
+                let bytes_max = if shards.is_empty() { WIDE_BYTES_MAX } else { JOINED_BYTES_MAX };
+                let (mut bytes, value_bytes_max) =
+                    (0, crate::width::usize_of(self.config().limits.value_bytes_max));
                 let fits = |member: &&Member| {
                     bytes += member.program.payload_bytes();
-                    bytes
-                        <= JOINED_BYTES_MAX
-                            .min(crate::width::usize_of(self.config().limits.value_bytes_max) / 4)
+                    bytes <= bytes_max.min(value_bytes_max / 4)
                 };
                 let count = waiting.iter().take(MEMBERS_MAX).take_while(fits).count().max(1);
                 Vec::from_iter(waiting.drain(..count))
@@ -240,6 +243,10 @@ impl Gateway {
         let (mut shards, mut pause) = (self.shards_of(&plan), MAP_PAUSE);
         shards.push(self.shard_of_slot(plan.home()));
         while let Some(shard) = shards.iter().find(|shard| !self.has_leader(**shard)) {
+            // Not every member needs that shard.
+            if members.len() > 1 {
+                return self.attempt_separately(members);
+            }
             if Instant::now() >= terms.deadline {
                 let why = format!("shard {shard} has no leader, so the transaction had no effect");
                 return members
@@ -256,13 +263,17 @@ impl Gateway {
                 Outcome::Answers(answers) => {
                     members.iter().zip(answers).for_each(|(it, answer)| drop(it.answer.send(answer)))
                 }
-                Outcome::Separately => members.into_iter().for_each(|member| {
-                    let plan = Plan::new(&member.program).expect("it was planned before");
-                    self.attempt_alone(Member { plan, ..member });
-                }),
+                Outcome::Separately => self.attempt_separately(members),
             }
         })
         .await;
+    }
+
+    fn attempt_separately(&self, members: Vec<Member>) {
+        for member in members {
+            let plan = Plan::new(&member.program).expect("it was planned before");
+            self.attempt_alone(Member { plan, ..member });
+        }
     }
 
     fn attempt_alone(&self, member: Member) {

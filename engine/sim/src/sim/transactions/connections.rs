@@ -275,7 +275,10 @@ impl World {
         let (node, is_transaction) = (connection.place.node, directive::is_transaction(&op));
         match op {
             Op::Execute { program, consistency: Access::Read(_) } if is_transaction => {
-                let mut reading = Reading::new(Plan::new(&program).expect("calls are valid"));
+                let mut reading = Reading::new(
+                    Plan::new(&program).expect("calls are valid"),
+                    ReadConsistency::Linearizable,
+                );
                 let map = self.nodes[node].map.as_deref().unwrap_or(&self.setup.map);
                 let progress = reading.begin(&|slot| shard_of(map, slot));
                 connection.reading = Some((program, reading));
@@ -293,7 +296,7 @@ impl World {
 
     fn go_on_reading(&mut self, id: u64, mut connection: Connection, progress: Progress) -> Verdict {
         match progress {
-            Progress::Send(programs) => {
+            Progress::Send(programs, consistency) => {
                 connection.results = vec![None; programs.len()];
                 for (position, program) in programs.into_iter().enumerate() {
                     // Writes must come between the reads of two shards.
@@ -302,7 +305,7 @@ impl World {
                     self.call(
                         Call::new(
                             Owner::Connection(id, position),
-                            Op::Execute { program, consistency: READ },
+                            Op::Execute { program, consistency: Access::Read(consistency) },
                         ),
                         pause,
                     );
