@@ -77,7 +77,7 @@ fn check_order([writing, reading]: [SocketAddr; 2], keys: &[&str]) {
     let (mut writer, mut reader, mut round) = (Redis::connect(writing), Redis::connect(reading), 0);
     let write = || {
         round += 1;
-        let replies = writer.ask_each(&Vec::from_iter(keys.iter().map(|key| format!("SET {key} {round}"))));
+        let replies = writer.ask_each(keys.iter().map(|key| format!("SET {key} {round}")));
         assert!(replies.iter().all(|reply| *reply == Value::OK), "{replies:?}");
     };
     let reads = Vec::from_iter(keys.iter().rev().map(|key| format!("GET {key}")));
@@ -146,7 +146,7 @@ fn messages_keep_their_order_across_channels() {
     let mut publishers = [cluster.node(2).resp, cluster.node(3).resp_cluster].map(Redis::connect);
     for round in 0..ROUNDS {
         let publish = |at: usize| format!("PUBLISH {} {}", KEYS[at], 5 * round + i64::try_from(at).unwrap());
-        publishers[usize::from(round % 2 == 1)].ask_each(&[0, 1, 2, 3].map(publish));
+        publishers[usize::from(round % 2 == 1)].ask_each([0, 1, 2, 3].map(publish));
         publishers[0].ask_all(&["MULTI", "INCR a", &format!("PUBLISH a {}", 5 * round + 4), "EXEC"]);
     }
     let received = Vec::from_iter((0..5 * ROUNDS).map(|_| number(&items(subscriber.read().unwrap())[3])));

@@ -1,7 +1,7 @@
 """Several connections pipeline commands on the same keys, and a real Redis must give all their replies in one serial order.
 
-The keys only grow by APPEND, so the length in each reply says where its command belongs in the history of its key. These places and
-the order of each connection give the serial order. If they form a cycle, no single Redis could have given the replies.
+The keys only grow by APPEND, so the length in each reply says where its command belongs in the history of its key. These places
+and the order of each connection give the serial order. If they form a cycle, no single Redis could have given the replies.
 """
 
 import graphlib
@@ -110,7 +110,8 @@ def compare(reference: Address, subject: Address, port: str, seed: int) -> Resul
             steps = failed[:1] or serial_order(all_steps)
         except graphlib.CycleError as error:
             cycle = [step for step in itertools.chain(*all_steps) if id(step) in error.args[1]]
-            result.report(title, [f"{' '.join(map(show, step.commands))}: {step.replies[-1]}" for step in cycle], "an order", "a cycle")
+            lines = [f"{' '.join(map(show, step.commands))}: {step.replies[-1]}" for step in cycle]
+            result.report(title, lines, "an order", "a cycle")
             return result
         for step in steps:
             result.commands += len(step.commands)

@@ -5,13 +5,17 @@ use crate::pipeline::Shape;
 const LONGEST: Longest = Longest { key_bytes: 100, value_bytes: 10_000 };
 const LINEARIZABLE: ReadConsistency = ReadConsistency::Linearizable;
 
+fn call(op: Op, shape: Shape) -> Call {
+    Call::new((3, 7), 0, op, shape)
+}
+
 fn get(key: &'static str) -> Call {
-    Call::new((3, 7), 0, Op::Get { key: key.into(), consistency: LINEARIZABLE }, Shape::Value)
+    call(Op::Get { key: key.into(), consistency: LINEARIZABLE }, Shape::Value)
 }
 
 fn write(mutation: Mutation) -> Call {
     let op = Op::Write { session: None, consistency: WriteConsistency::Strong, mutations: vec![mutation] };
-    Call::new((3, 7), 0, op, Shape::Stored)
+    call(op, Shape::Stored)
 }
 
 fn put(value: &str, ttl_ms: Option<u64>) -> Call {
@@ -29,7 +33,7 @@ fn program(line: &str) -> Call {
         true => Access::Write(WriteConsistency::Strong),
         false => Access::Read(LINEARIZABLE),
     };
-    Call::new((3, 7), 0, Op::Execute { program: Program::single(7, 0, args), consistency }, Shape::Program)
+    call(Op::Execute { program: Program::single(7, 0, args), consistency }, Shape::Program)
 }
 
 const PLAIN: Planner = Planner { longest: LONGEST, reads_max: usize::MAX, reply_bytes: 1 };
@@ -72,7 +76,7 @@ fn puts_and_deletes_become_one_write() {
 
 #[test]
 fn anything_else_becomes_a_program_of_the_same_commands() {
-    let exists = call(Op::Exists { key: "k".into(), consistency: LINEARIZABLE }, Shape::Exists, "k");
+    let exists = call(Op::Exists { key: "k".into(), consistency: LINEARIZABLE }, Shape::Exists);
     let calls = [get("k"), put("1", None), put("2", Some(9)), delete(), exists, program("INCRBY k 4")];
     let merged = combine(calls.iter());
     assert!(matches!(merged, Op::Execute { consistency: Access::Write(WriteConsistency::Strong), .. }));
@@ -88,8 +92,7 @@ fn puts_in_two_namespaces_become_a_program() {
 
 #[test]
 fn reads_of_one_consistency_become_a_program_that_only_reads() {
-    let follower =
-        || call(Op::Get { key: "k".into(), consistency: ReadConsistency::Follower }, Shape::Value, "k");
+    let follower = || call(Op::Get { key: "k".into(), consistency: ReadConsistency::Follower }, Shape::Value);
     let calls = [get("a"), get("b"), program("DUMP k"), program("MGET a b"), follower()];
     assert_eq!([usize::MAX, 2, 0].map(|reads_max| plan(Planner { reads_max, ..PLAIN }, &calls).0), [4, 2, 1]);
     assert!(matches!(
