@@ -184,7 +184,7 @@ fn open_part_in_a_redis_database_is_seen_or_awaited() {
     operator.wait_for_present();
     drop(backup);
     operator.run(0, "backup get URL --key key --one-shard --namespace 9 --dump backup.dump k");
-    operator.run(0, "dump --one-shard --namespace 9 live.dump");
+    operator.run(0, "dump live.dump");
 
     let reads = ["KEYS *", "DBSIZE", "RANDOMKEY", "EVAL return(redis.call('GET','k')) 0"];
     let waiting = reads.map(|read| {

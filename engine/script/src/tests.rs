@@ -211,7 +211,7 @@ fn functions_cannot_change_their_library() {
     }
     for body in [
         "return nan ~= nan and t.t[1]",
-        "lazy = lazy or cjson.decode return lazy('1')",
+        "lazy = lazy or cjson return lazy.decode('1')",
         "lazy = lazy or string return lazy.len('a')",
         "local own = calls local function add() own = own + 1 end add() return own",
         "local result = count() calls = 0 return result",

@@ -282,6 +282,8 @@ impl Coordinator {
                     // In an ordered attempt, a part may have the share of the replies that the others leave.
                     match is_shared {
                         true => {
+                            // Several members go separately, because one of them is at fault.
+                            self.is_ordered |= self.plan.members() > 1;
                             self.wide_attempts = WIDE_ATTEMPTS_MAX;
                             refusal.get_or_insert(Refusal::Conflict { why: LOCKED.to_owned() });
                         }

@@ -25,7 +25,8 @@ pub fn start(cluster: &Cluster, shared: &Arc<Shared>) -> Vec<JoinHandle<()>> {
             while shared.is_running() {
                 let from = shared.journal.now();
                 match round(&mut redis, databases, &mut is_first, &mut has_key) {
-                    Ok(()) => shared.succeeded(DATABASES),
+                    Ok(()) if has_key => shared.succeeded(DATABASES),
+                    Ok(()) => {}
                     Err(failure @ Failure::Absurd(_)) => return shared.failed(DATABASES, from, &failure),
                     Err(failure) => shared.failed(DATABASES, from, &failure),
                 }
@@ -47,6 +48,8 @@ fn round(redis: &mut Redis, [here, there]: [u8; 2], is_first: &mut bool, has_key
         lines.split("; ").map(|line| encode_command(&Vec::from_iter(line.split(' ').map(str::as_bytes))));
     let commands = Vec::from_iter(commands);
     let replies = redis.pipeline("", &commands.concat(), commands.len())?;
+    let is_refused = |reply: &Value| matches!(reply, Value::Error(text) if matches!(redis_failure(text.clone()), Failure::Refused(_)));
+    *is_first = create.starts_with("SET") && is_refused(&replies[1]);
     if let Some(Value::Error(text)) = replies.iter().find(|reply| matches!(reply, Value::Error(_))) {
         return Err(redis_failure(text.clone()));
     }

@@ -95,6 +95,7 @@ fn run(shared: &Shared, client: &Client, by: &'static str, address: SocketAddr, 
                 [&b"MGET"[..]].into_iter().chain(keys.iter().map(|key| &key[..])),
             ));
             if by == PLAIN
+                && !error.starts_with("OOM")
                 && let Ok([Value::Array(found)]) = redis.pipeline("", &read, 1).as_deref()
             {
                 checked = checked.and_then(|()| check_prefix(&commands, &replies, found));

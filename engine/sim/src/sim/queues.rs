@@ -157,6 +157,11 @@ impl Queues {
         self.applications.iter().any(|application| application.place().0.is_one_shard)
     }
 
+    /// True if an application has this Redis database.
+    pub(crate) fn use_database(&self, namespace: u8) -> bool {
+        self.applications.iter().map(|it| it.place().0).any(|it| it.is_one_shard && it.namespace == namespace)
+    }
+
     /// True if no application has a key.
     pub(crate) fn are_empty(&self) -> bool {
         self.applications.iter().all(|application| application.model.keys().next().is_none())

@@ -36,6 +36,8 @@ pub struct Reading {
     plan: Plan,
     consistency: ReadConsistency,
     tries: u32,
+    /// True during a first round that is not linearizable.
+    is_stale: bool,
     /// The slots of each part of the first round, and the program that will check it. Empty during the second round.
     parts: Vec<((u16, u16), Program)>,
     /// By piece of the plan.
@@ -45,7 +47,7 @@ pub struct Reading {
 impl Reading {
     /// The commands of the plan must only read.
     pub fn new(plan: Plan, consistency: ReadConsistency) -> Reading {
-        Reading { plan, consistency, tries: 0, parts: Vec::new(), replies: Vec::new() }
+        Reading { plan, consistency, tries: 0, is_stale: false, parts: Vec::new(), replies: Vec::new() }
     }
 
     pub fn begin(&mut self, shard_of: &dyn Fn(u16) -> u32) -> Progress {
@@ -57,9 +59,13 @@ impl Reading {
         let parts = self.plan.parts(shard_of);
         // A version that is a little old can only make a transaction fail.
         let is_checked = parts.len() > 1 && !self.plan.only_watches();
-        let is_stale = is_checked && self.tries == 1 && self.plan.reads_only_strings();
+        // An older node would judge the expiries by its own clock.
+        self.is_stale = is_checked
+            && self.tries == 1
+            && self.plan.reads_only_strings()
+            && !self.plan.has_old_coordinators;
         let programs = parts.into_iter().map(|slots| self.add_part(slots, is_checked)).collect();
-        Progress::Send(programs, if is_stale { ReadConsistency::Stale } else { self.consistency })
+        Progress::Send(programs, if self.is_stale { ReadConsistency::Stale } else { self.consistency })
     }
 
     /// Returns the first program of a part.
@@ -96,7 +102,7 @@ impl Reading {
 
     /// Handles the results of the last programs, in their order.
     pub fn on_results(&mut self, results: Vec<StepResult>, shard_of: &dyn Fn(u16) -> u32) -> Progress {
-        let mut parts = std::mem::take(&mut self.parts);
+        let (mut parts, was_stale) = (std::mem::take(&mut self.parts), std::mem::take(&mut self.is_stale));
         let mut all = Vec::with_capacity(results.len());
         for result in results {
             match result {
@@ -109,8 +115,8 @@ impl Reading {
                 Err(Refusal::TooLarge { what: Oversize::Batch | Oversize::Request, .. }) => {
                     return self.lock();
                 }
-                // The nearest replica may be damaged.
-                Err(Refusal::Internal { .. }) if self.tries == 1 => return self.begin(shard_of),
+                // The nearest replica may be damaged, or busy with a snapshot.
+                Err(_) if was_stale => return self.begin(shard_of),
                 Err(refusal) => return Progress::Done(Err(refusal)),
             }
         }

@@ -17,7 +17,7 @@ mod answers;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use net::protocol::{self, Answer, ReadConsistency, Refusal};
+use net::protocol::{self, Answer, Program, ReadConsistency, Refusal};
 use net::types::{RequestId, Value};
 use raft::mutation::Mutation as Fault;
 use raft::{Index, Nanos, ReadError, ReadState};
@@ -31,6 +31,7 @@ use super::writes::not_leader;
 use super::{Clock, ConnectionId, Origin, Output, Outputs, Raft, Replica};
 use crate::convert::{LOCKED, SPLITTING, failed};
 use crate::machine::command::StoredKeyBuf;
+use crate::machine::names::WATCH;
 use crate::machine::transaction::{has_patterns, keys_of};
 use crate::machine::{ReadValue, Replies};
 use crate::store::values::Located;
@@ -328,7 +329,12 @@ impl Replica {
     fn task(&self, read: ReadRequest, clock: Clock) -> ReadTask {
         let lag_ms = read.stale.then(|| self.freshness.at(clock.now));
         let applied_index = self.raft.applied().0;
-        let now_ms = read.as_of_ms.unwrap_or_else(|| self.clock.read(clock));
+        // The leader will check these versions later. A key must not be absent here before the log says that it has expired.
+        let has_versions = |program: &Program| program.commands.last().is_some_and(|it| it.args[0] == WATCH);
+        let now_ms = match &read.query {
+            Query::Program { program, .. } if read.stale && has_versions(program) => self.clock.applied_ms,
+            _ => read.as_of_ms.unwrap_or_else(|| self.clock.read(clock)),
+        };
         let is_unlogged = read.stale;
         ReadTask {
             replica: self.id,

@@ -78,6 +78,29 @@ fn expired_values_are_removed_without_writes_and_their_group_sleeps_again() {
 }
 
 #[test]
+fn stale_version_shows_no_expiry_before_the_log_has_it() {
+    let mut cluster = Cluster::new();
+    assert!(cluster.do_at_leader("k", put_for("k", 3_000)).is_ok());
+    let follower = cluster.leader_of("k") % 3 + 1;
+    let ask = |cluster: &mut Cluster, name: &'static str| {
+        let program =
+            net::protocol::Program::single(net::slot::slot_of(b"k"), 0, vec![name.into(), "k".into()]);
+        let op = Op::Execute { program, consistency: net::protocol::Access::Read(ReadConsistency::Stale) };
+        match cluster.call((follower, shard_of("k")), op, 0) {
+            Ok(Answer::Executed { replies: Some(replies), .. }) => replies,
+            other => panic!("{other:?}"),
+        }
+    };
+    cluster.pass(1_000);
+    assert_eq!(ask(&mut cluster, "EXISTS"), ":1\r\n");
+    let version = ask(&mut cluster, "RINGKV.WATCH");
+    cluster.cut.push(follower);
+    cluster.pass(3_000);
+    assert_eq!(ask(&mut cluster, "EXISTS"), ":0\r\n");
+    assert_eq!(ask(&mut cluster, "RINGKV.WATCH"), version);
+}
+
+#[test]
 fn a_hibernating_group_answers_reads_at_every_replica() {
     let mut cluster = Cluster::with(Settings { hibernate: true, ..Settings::default() });
     assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());

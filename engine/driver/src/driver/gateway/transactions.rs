@@ -242,11 +242,14 @@ impl Gateway {
         // While a shard has no leader, the transaction could only keep keys of the others locked.
         let (mut shards, mut pause) = (self.shards_of(&plan), MAP_PAUSE);
         shards.push(self.shard_of_slot(plan.home()));
+        let is_silent = |shard: &u32| {
+            !self.is_local(*shard) && !self.leader_of(*shard).is_some_and(|it| self.is_alive(it))
+        };
+        // Not every member needs that shard.
+        if members.len() > 1 && shards.iter().any(is_silent) {
+            return self.attempt_separately(members);
+        }
         while let Some(shard) = shards.iter().find(|shard| !self.has_leader(**shard)) {
-            // Not every member needs that shard.
-            if members.len() > 1 {
-                return self.attempt_separately(members);
-            }
             if Instant::now() >= terms.deadline {
                 let why = format!("shard {shard} has no leader, so the transaction had no effect");
                 return members
@@ -270,9 +273,11 @@ impl Gateway {
     }
 
     fn attempt_separately(&self, members: Vec<Member>) {
+        // They may have waited for a shard that only another member needs.
+        let deadline = Instant::now() + Duration::from_millis(self.config().limits.request_timeout_ms);
         for member in members {
             let plan = Plan::new(&member.program).expect("it was planned before");
-            self.attempt_alone(Member { plan, ..member });
+            self.attempt_alone(Member { plan, terms: Terms { deadline, ..member.terms }, ..member });
         }
     }
 

@@ -115,7 +115,7 @@ impl World {
         let (is_idle, rng) = (connection.pending.is_empty(), &mut self.transactions.rng);
         let (count, only_reads) = (rng.between(1, 8), rng.chance(400_000));
         if connection.transfer.is_some() || connection.pending.len() >= PENDING_MAX {
-        } else if is_idle && connection.space == Space::OneShard && rng.chance(300_000) {
+        } else if is_idle && connection.space == Space::OneShard && rng.coin() {
             let (from, key) = (rng.index(2), self.transactions.connections.moving_key());
             let command = line(DATABASES[from], &format!("MOVE {key} {}", DATABASES[1 - from]));
             connection.transfer = Transfer::of(command.namespace, &command.args);
@@ -130,7 +130,8 @@ impl World {
     fn new_connection(&mut self) -> Connection {
         let node = self.transactions.rng.index(self.nodes.len());
         // An application may flush its database.
-        let has_databases = self.newest_map().level.spans_databases() && !self.queues.use_one_shard();
+        let has_databases = self.newest_map().level.spans_databases()
+            && !DATABASES.iter().any(|it| self.queues.use_database(*it));
         let space =
             if has_databases && self.transactions.rng.coin() { Space::OneShard } else { Space::Sharded };
         Connection {
@@ -152,7 +153,7 @@ impl World {
         let (kind, key) = (rng.below(20), own.moving_key());
         match (kind, space) {
             (0, Space::Sharded) => return vec![audit()],
-            (0, _) if !std::mem::replace(&mut own.has_key, true) => {
+            (_, Space::OneShard) if !std::mem::replace(&mut own.has_key, true) => {
                 return vec![line(DATABASES[0], &format!("SET {key} 1"))];
             }
             (0..=1, Space::OneShard) => return DATABASES.map(|it| line(it, &format!("EXISTS {key}"))).into(),

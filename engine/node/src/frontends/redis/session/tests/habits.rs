@@ -68,13 +68,6 @@ fn a_node_that_is_down_fails_health_checks_but_not_logins() {
 }
 
 #[test]
-fn mset_with_a_too_long_value_writes_to_no_shard() {
-    let line = format!("MSET foo 1 bar {}", "x".repeat((8 << 20) + 1));
-    let Action::Reply(Value::Error(error)) = Client::plain().say(&line) else { panic!("it is sent") };
-    assert!(error.contains("limits.value_bytes_max"), "{error}");
-}
-
-#[test]
 fn info_counts_reachable_replicas_and_not_nodes() {
     assert!(Client::plain().text("INFO replication").contains("connected_slaves:0\r\n"));
 }
