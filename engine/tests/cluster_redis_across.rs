@@ -64,7 +64,7 @@ fn large_commands_take_effect_whole_or_not_at_all() {
     assert!(error_of(client.ask(&format!("MSET{}", keys(70_000, " 1")))).contains("arguments"));
     let too_long = format!("MSET{} {} 1", keys(100, " 1"), "k".repeat(66_000));
     assert!(error_of(client.ask(&too_long)).contains("key_bytes_max"));
-    let too_long = format!("MSET{} b {}", keys(100, " 1"), "v".repeat(17 << 20));
+    let too_long = format!("MSET{} b {}", keys(100, " 1"), "v".repeat(2 << 20));
     assert!(error_of(client.ask(&too_long)).contains("value_bytes_max"));
     assert_eq!(error_of(client.ask("MSET a 1 b")), "ERR wrong number of arguments for 'mset' command");
     assert_eq!(client.ask("DBSIZE"), Value::Integer(0));

@@ -318,7 +318,7 @@ fn check_names_obstacles_and_leads_to_the_redis_port() {
     source.client().ask("MOVE missing 1");
     has(&check(&format!("{url}/0"), 0), &["connect to the Redis port"]);
     let commands =
-        ["SWAPDB 1 2", "SETRANGE big 9000000 x", "CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru"];
+        ["SWAPDB 1 2", "SETRANGE big 17000000 x", "CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru"];
     source.client().ask_all(&commands);
     has(&check(&url, 1), &["SWAPDB", "\"big\"; raise limits.value_bytes_max", "allkeys-lru", "database 17"]);
 }

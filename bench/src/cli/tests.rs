@@ -72,7 +72,7 @@ fn numbers_out_of_range_are_refused_by_name() {
         ("--seconds nan", "--seconds"),
         ("--seconds inf", "--seconds"),
         ("--warmup -1", "-1"),
-        ("--value-size 8388609", "--value-size"),
+        ("--value-size 16777217", "--value-size"),
         ("--zipf-exponent 11", "--zipf-exponent"),
         ("--distribution normal", "--distribution"),
         ("--keys 1000000000001", "--keys"),

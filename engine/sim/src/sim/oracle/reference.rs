@@ -17,10 +17,11 @@ use super::steps::Promises;
 use super::unique_versions::{UniqueVersions, Writer};
 use super::writes::{Write, Writes, record_of, stage};
 use super::{Records, Shared, Verdict, violated};
+use crate::cluster::level::{Level, NEWEST};
 use crate::core::machine_entry;
 use crate::machine::command::{Expected, Op, Record, level_of};
 use crate::machine::redis::Message;
-use crate::machine::{Machine, MachineEntry, MutationOutcome, Outcome, Report, SessionLimits, split};
+use crate::machine::{Machine, MachineEntry, MutationOutcome, Outcome, SessionLimits, split};
 use crate::store::{Applied, Lookup, ReadTier, StateView, StorageEngine};
 use crate::width::usize_of;
 
@@ -34,6 +35,8 @@ pub struct Execution {
     pub clock_ms: u64,
     /// The time at which its commands ran, which is earlier for a script, and its lead over the wall clocks.
     pub times: (u64, i64),
+    /// The level whose meaning applies to its commands.
+    pub level: Level,
     /// Its replies; none for mutations.
     pub replies: Bytes,
     pub outcome: Outcome,
@@ -172,23 +175,18 @@ impl Reference {
         for (position, (write, outcome)) in answered() {
             self.check_versions((index, position), write, outcome)?;
         }
-        let mut program_stores = false;
-        if let Some(earlier) = earlier {
-            let report = self.machine.take_report();
-            program_stores = has_stored(&report, earlier.as_ref(), clock_ms);
-            self.messages.extend(report.messages.into_iter().map(|it| it.1));
-        }
+        let program_stores = earlier.is_some_and(|earlier| self.has_stored(earlier.as_ref(), clock_ms));
         for (position, (write, outcome)) in answered() {
             check_swap(index, write, outcome, &before[position])?;
             self.record(index, write, outcome, program_stores || before[position] != after[position])?;
-            shared.executions.extend(self.execution(index, &writes, write, outcome));
+            shared.executions.extend(self.execution((index, level), &writes, write, outcome));
         }
         Ok(())
     }
 
     fn execution(
         &self,
-        index: u64,
+        (index, level): (u64, Option<Level>),
         writes: &Writes<'_>,
         write: &Write<'_>,
         outcome: &Outcome,
@@ -200,7 +198,8 @@ impl Reference {
         let (stamp, clock_ms) = (write.session.map(|it| (it.client, it.sequence))?, self.machine.clock_ms());
         let times =
             writes.script_times(&self.past.staged).unwrap_or((clock_ms, self.machine.times().ahead_ms));
-        Some(Execution { stamp, index, clock_ms, times, replies, outcome: outcome.clone() })
+        let level = level.unwrap_or(NEWEST);
+        Some(Execution { stamp, index, clock_ms, times, level, replies, outcome: outcome.clone() })
     }
 
     /// Stores the marker of a lost value, if these writes need that value. Returns true if it has passed the entry instead.
@@ -221,6 +220,18 @@ impl Reference {
             self.lost = Some((entry.index - 1, self.engine.hash()));
         }
         is_single
+    }
+
+    /// True if the program that was applied to the `earlier` state has stored a value. Removals and purges do not count,
+    /// because any entry may remove expired values and fields. Keeps its messages.
+    fn has_stored(&mut self, earlier: &dyn StateView, clock_ms: u64) -> bool {
+        let may_be_purged = |key: &Bytes| {
+            let page = earlier.scan(key, &net::keys::after(key), 1, usize::MAX);
+            page.is_ok_and(|page| page.items.iter().any(|(_, record)| has_expired_field(record, clock_ms)))
+        };
+        let report = self.machine.take_report();
+        self.messages.extend(report.messages.into_iter().map(|it| it.1));
+        report.written.iter().any(|it| it.version != 0 && !may_be_purged(&it.key))
     }
 
     /// Checks that a shard keeps the lead of its versions, and that of its parent.
@@ -297,16 +308,6 @@ impl Reference {
     pub fn values(&self, stored_key: &[u8]) -> &[(u64, Option<Bytes>)] {
         self.past.values.get(stored_key).map_or(&[], Vec::as_slice)
     }
-}
-
-/// True if the program that was applied to the `earlier` state has stored a value. Removals and purges do not count,
-/// because any entry may remove expired values and fields.
-fn has_stored(report: &Report, earlier: &dyn StateView, clock_ms: u64) -> bool {
-    let may_be_purged = |key: &Bytes| {
-        let page = earlier.scan(key, &net::keys::after(key), 1, usize::MAX);
-        page.is_ok_and(|page| page.items.iter().any(|(_, record)| has_expired_field(record, clock_ms)))
-    };
-    report.written.iter().any(|it| it.version != 0 && !may_be_purged(&it.key))
 }
 
 /// Checks that a compare-and-swap by value does not fail on an equal value, however that is stored. `before` has the

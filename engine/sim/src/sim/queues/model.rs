@@ -12,6 +12,7 @@ use net::protocol::ProgramCommand;
 use net::resp::{Value, decode_value};
 
 use super::jobs::Job;
+use crate::cluster::level::{FLOOR, NEWEST};
 use crate::machine::names::FLUSH;
 use crate::machine::pipeline;
 use crate::machine::redis::memory::{Memory, MemoryError};
@@ -93,6 +94,7 @@ impl Model {
             return violated("an expiry is final", detail);
         }
         let mut memory = at_time(self.last(), clock_ms);
+        memory.level = execution.level.min(NEWEST);
         let difference = match job.commands() {
             [ProgramCommand { namespace, args }] if args[0] == FLUSH => {
                 self.keys().for_each(|(_, key)| drop(memory.run(*namespace, &["DEL".into(), key])));
@@ -118,8 +120,11 @@ impl Model {
             let first = at_time(state, state.now_ms.max(since_ms));
             for moment in std::iter::successors(Some(first), |it| Some(at_time(it, next_expiry(it)?))) {
                 let own = [(moment.now_ms, 0)];
-                for times in if job.has_scripts() { &job.runs[..] } else { &own[..] } {
+                let all_times = if job.has_scripts() { &job.runs[..] } else { &own[..] };
+                // A read has the level that its node knows.
+                for (times, level) in all_times.iter().flat_map(|it| [(it, NEWEST), (it, FLOOR)]) {
                     let mut memory = moment.clone();
+                    memory.level = level;
                     let found = difference(&mut memory, job, *times, replies);
                     memory.now_ms = moment.now_ms;
                     if found.is_none() && memory.entries().eq(moment.entries()) {
