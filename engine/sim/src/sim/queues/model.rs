@@ -12,7 +12,7 @@ use net::protocol::ProgramCommand;
 use net::resp::{Value, decode_value};
 
 use super::jobs::Job;
-use crate::cluster::level::{FLOOR, NEWEST};
+use crate::cluster::level::{FLOOR, Level, NEWEST};
 use crate::machine::names::FLUSH;
 use crate::machine::pipeline;
 use crate::machine::redis::memory::{Memory, MemoryError};
@@ -227,6 +227,10 @@ impl Keyspace for Shifted<'_> {
 
     fn ahead_ms(&self) -> i64 {
         self.ahead_ms
+    }
+
+    fn level(&self) -> Level {
+        self.memory.level
     }
 
     fn value_bytes_max(&self) -> usize {
