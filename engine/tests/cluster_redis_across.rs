@@ -6,6 +6,7 @@ use std::thread;
 
 use net::resp::Value;
 
+use crate::cluster_redis_as_they_are::as_shipped;
 use crate::cluster_redis_order::{beside, number, start_with};
 use crate::harness::{Cluster, Redis, Settings, error_of};
 
@@ -58,13 +59,13 @@ fn commands_on_several_keys_are_atomic() {
 
 #[test]
 fn large_commands_take_effect_whole_or_not_at_all() {
-    let cluster = start();
+    let cluster = start_with(as_shipped());
     let mut client = Redis::connect(cluster.node(1).resp);
     let keys = |count: usize, rest: &str| String::from_iter((0..count).map(|key| format!(" k{key}{rest}")));
     assert!(error_of(client.ask(&format!("MSET{}", keys(70_000, " 1")))).contains("arguments"));
     let too_long = format!("MSET{} {} 1", keys(100, " 1"), "k".repeat(66_000));
     assert!(error_of(client.ask(&too_long)).contains("key_bytes_max"));
-    let too_long = format!("MSET{} b {}", keys(100, " 1"), "v".repeat(2 << 20));
+    let too_long = format!("MSET{} b {}", keys(100, " 1"), "v".repeat(17 << 20));
     assert!(error_of(client.ask(&too_long)).contains("value_bytes_max"));
     assert_eq!(error_of(client.ask("MSET a 1 b")), "ERR wrong number of arguments for 'mset' command");
     assert_eq!(client.ask("DBSIZE"), Value::Integer(0));

@@ -15,7 +15,7 @@ use crate::harness::{
 };
 
 /// Settings like those of the shipped configuration.
-fn as_shipped() -> Settings {
+pub fn as_shipped() -> Settings {
     Settings {
         value_bytes_max: 16 * MIB,
         segment_bytes: 64 * MIB,
