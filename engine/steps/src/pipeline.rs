@@ -5,8 +5,8 @@
 //!   in different shards, on reader threads, or when one is forwarded or repeated.
 //! - After a [failure](stops_pipeline), no later call is sent. So only a prefix takes effect, as when Redis crashes.
 //!
-//! The calls that have gathered behind a request leave together as the next one: as a [`batch`] for one shard, or as a transaction
-//! [`across`] shards. A write that may change nothing is first tried as a read (`machine/polls.rs`).
+//! The calls that have gathered behind a request leave together as the next one: as a `batch` for one shard, or as a transaction
+//! `across` shards. A write that may change nothing is first tried as a read (`machine/polls.rs`).
 
 mod across;
 mod answered;
