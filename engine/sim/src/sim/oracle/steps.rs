@@ -17,9 +17,10 @@ use super::{Verdict, violated};
 use crate::machine::Outcome;
 use crate::machine::command::{Program, Record, StoredKeyBuf};
 use crate::machine::directive::Space;
-use crate::machine::names::{BATCH, IF};
+use crate::machine::names::{BATCH, IF, WATCH};
 use crate::machine::transaction::{Kind, Open, Step, keys_of};
 use crate::sim::store::SimEngine;
+use crate::store::{META_TAG, StorageEngine};
 
 const PROMISED: &str = "a finish has the effect that its prepare has promised";
 
@@ -98,7 +99,15 @@ impl Promise {
             let key = |key: &Bytes| StoredKeyBuf::in_space(Space::of(&plain), it.namespace, key);
             keys_of(&it.args).map(move |it| Bytes::copy_from_slice(key(it).as_bytes()))
         }));
-        let records = Vec::from_iter(keys.iter().filter_map(|key| Some((key.clone(), stored(engine, key)?))));
+        let mut records =
+            Vec::from_iter(keys.iter().filter_map(|key| Some((key.clone(), stored(engine, key)?))));
+        if plain.commands.iter().any(|it| it.args[0] == WATCH) {
+            // The mark of an absent key comes from the records of flushes and removals (`machine/removals.rs`).
+            for kind in [b'd', b'r'] {
+                let page = engine.scan(&[META_TAG, kind], &[META_TAG, kind + 1], usize::MAX, usize::MAX);
+                records.extend(page.expect("nothing is damaged").items);
+            }
+        }
         let (after, outcome) = execute_alone((index, clock_ms), program, &plain, &records);
         if outcome != Some(Outcome::Executed(Some(replies.clone()))) {
             let detail = format!("entry {index} replies {replies:?}, but {plain:?} returns {outcome:?}");
