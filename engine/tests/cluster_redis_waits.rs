@@ -189,6 +189,7 @@ fn read_that_finds_nothing_shows_that_its_consumer_lives() {
             assert_ne!(seen(&mut client), before);
             client.ask(&format!("XADD s {id} f v"));
             assert_eq!(read(&mut worker), format!("s {id}-0 f v"));
+            // A consumer's time is written at most once a second, so the job must take longer.
             std::thread::sleep(Duration::from_millis(1100));
         }
     }

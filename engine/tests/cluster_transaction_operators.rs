@@ -192,6 +192,7 @@ fn open_part_in_a_redis_database_is_seen_or_awaited() {
         redis.send(&[read]);
         redis
     });
+    // A read that does not wait for the part gets time to return the old state.
     std::thread::sleep(std::time::Duration::from_millis(200));
     send(9, Kind::Finish, parts);
     let expected =

@@ -60,8 +60,9 @@ struct Connection {
     place: Place,
     space: Space,
     pipeline: Pipeline,
-    /// The calls without a reply, and the last one that was pushed.
+    /// The jobs that the connection has sent, and that have no reply yet.
     pending: VecDeque<Job>,
+    /// The job that the connection has sent last.
     last: Option<usize>,
     /// A `MOVE` in progress, which runs alone.
     transfer: Option<Transfer>,
