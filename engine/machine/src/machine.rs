@@ -232,9 +232,10 @@ impl Machine {
         engine: Arc<dyn StorageEngine>,
         initial: ConfState,
         sessions: SessionTable,
-        expiries: Expiries,
+        mut expiries: Expiries,
     ) -> Result<Self, MachineOpenError> {
         let clock = Clock::load(engine.as_ref())?;
+        expiries.note_postponed(clock.ms);
         let stored = membership::read(engine.as_ref())??;
         let conf_state_stored = stored.is_some();
         let conf_state = stored.unwrap_or_else(|| initial.clone());

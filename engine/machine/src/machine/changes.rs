@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Invariant: all replicas list the same changes for an entry, in the same order. A retry, an undone command and a trim have none.
-//! The exception is the expiry of an overwritten value that is damaged, or whose removal was postponed (`expiry/near.rs`).
+//! The exception is the expiry of an overwritten value that is damaged.
 
 use super::command::Record;
 use super::redis::{Event, Kind};

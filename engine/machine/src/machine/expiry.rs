@@ -306,6 +306,9 @@ impl Expiries {
             _ => (first_due(engine, &end)?, end.to_vec()),
         };
         self.end_sweep(exact);
+        if held.has_found_any() {
+            self.note_postponed(clock_ms);
+        }
         Ok(keys)
     }
 
@@ -373,9 +376,9 @@ pub(super) fn has_any(engine: &dyn StorageEngine) -> Result<bool, StoreError> {
     Ok(first_due(engine, &prefix(0))? != u64::MAX)
 }
 
-/// Returns the key of a due record for the value under `key`.
-pub(super) fn due_key(key: &[u8], expiry_ms: u64, clock_ms: u64) -> Bytes {
-    [&prefix(due_ms(expiry_ms, clock_ms))[..], key].concat().into()
+/// Returns the key of an exact due record for the value under `key`.
+pub(super) fn due_key(key: &[u8], expiry_ms: u64) -> Bytes {
+    [&prefix(expiry_ms)[..], key].concat().into()
 }
 
 /// Returns the lowest due time at or after the key `from`; `u64::MAX` if there is none.

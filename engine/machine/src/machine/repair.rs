@@ -103,7 +103,7 @@ impl Machine {
                 let record = Record::parse(record)?;
                 let own = Some(record.expiry_ms()).filter(|expiry_ms| *expiry_ms != 0);
                 for expiry_ms in own.into_iter().chain(field_expiry(record.redis_kind(), record.value())) {
-                    add(due_key(key, expiry_ms, self.clock.ms), Bytes::new())?;
+                    add(due_key(key, expiry_ms), Bytes::new())?;
                 }
                 if let Some(body) = record.body_id()
                     && let Some((key, owner)) = missing_owner(engine, body, key)?

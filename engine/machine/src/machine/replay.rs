@@ -188,6 +188,10 @@ impl Held {
         self.0.push((database, is_held));
         Ok(is_held)
     }
+
+    pub fn has_found_any(&self) -> bool {
+        self.0.iter().any(|(_, is_held)| *is_held)
+    }
 }
 
 fn hold_key(space: Space, namespace: u8) -> [u8; 4] {

@@ -1,11 +1,12 @@
 //! Finds the few keys whose values may have expired, but are still stored. A write that overwrites such a value must report its
 //! expiry, because no sweep will find it. All other writes need no read for that.
 //!
-//! An expired value has a due record at most [`LATE_MS`] after the clock. A Bloom filter has the keys of these records. It is no part
-//! of the state, and decides only whether a value is read.
+//! An expired value has a due record at most [`LATE_MS`] after the clock, unless a sweep has postponed its removal. A Bloom filter has
+//! the keys of these records. It is no part of the state, and decides only whether a value is read.
 
 use super::{EARLY_BITS_MIN, Expiries, PREFIX_BYTES, SWEPT_BYTES_MAX, due_of, prefix};
 use crate::machine::early::hash;
+use crate::machine::replay::POSTPONED_MS;
 use crate::store::StorageEngine;
 use crate::width::{u64_of, usize_of};
 
@@ -22,6 +23,8 @@ const RECORDS_MAX: usize = 8192;
 pub(super) struct Near {
     /// No stored value expires before this time.
     first_ms: u64,
+    /// The records of postponed removals are due before this time.
+    postponed_ms: u64,
     /// The filter has the keys of all records that are due before this time. It has no words while that is 0.
     end_ms: u64,
     words: Vec<u64>,
@@ -30,12 +33,12 @@ pub(super) struct Near {
 impl Near {
     /// Takes `next_ms` as the lowest due time.
     pub(super) fn starting_at(next_ms: u64) -> Near {
-        Near { first_ms: next_ms.saturating_sub(LATE_MS), end_ms: 0, words: Vec::new() }
+        Near { first_ms: next_ms.saturating_sub(LATE_MS), postponed_ms: 0, end_ms: 0, words: Vec::new() }
     }
 
     /// Takes the lowest due time that a sweep has left.
     pub(super) fn on_sweep(&mut self, next_ms: u64) {
-        self.first_ms = next_ms.saturating_sub(LATE_MS);
+        self.first_ms = if next_ms < self.postponed_ms { 0 } else { next_ms.saturating_sub(LATE_MS) };
     }
 
     pub(super) fn note_expiry(&mut self, expiry_ms: u64) {
@@ -51,6 +54,12 @@ impl Near {
 }
 
 impl Expiries {
+    /// Learns that a sweep up to `clock_ms` may have postponed a removal.
+    pub(in crate::machine) fn note_postponed(&mut self, clock_ms: u64) {
+        self.near.postponed_ms = clock_ms.saturating_add(POSTPONED_MS + 1);
+        self.near.on_sweep(self.next_ms);
+    }
+
     /// False if no stored value has expired at `clock_ms`.
     #[inline]
     pub(in crate::machine) fn may_have_expired(&self, clock_ms: u64) -> bool {
@@ -64,7 +73,7 @@ impl Expiries {
         key: &[u8],
         clock_ms: u64,
     ) -> bool {
-        let needed_ms = clock_ms.saturating_add(LATE_MS);
+        let needed_ms = clock_ms.saturating_add(LATE_MS).max(self.near.postponed_ms);
         if self.near.end_ms < needed_ms {
             self.build_filter(engine, needed_ms.saturating_add(LIFETIME_MS));
         }

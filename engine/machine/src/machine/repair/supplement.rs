@@ -125,7 +125,6 @@ pub fn supply(
 pub struct Merge<'a> {
     engine: &'a dyn StorageEngine,
     original: &'a dyn StorageEngine,
-    clock_ms: u64,
     gaps: Gaps,
     /// The heads that were taken. Another copy of the same head may have rows that the first one lacks.
     heads: BTreeMap<Bytes, Bytes>,
@@ -136,11 +135,9 @@ pub struct Merge<'a> {
 impl<'a> Merge<'a> {
     /// `original` is the damaged database. The machine must not be used afterwards.
     pub fn new(machine: &'a Machine, original: &'a dyn StorageEngine, gaps: Gaps) -> Merge<'a> {
-        let (engine, clock_ms) = (machine.engine().as_ref(), machine.clock_ms());
         Merge {
-            engine,
+            engine: machine.engine().as_ref(),
             original,
-            clock_ms,
             gaps,
             heads: BTreeMap::new(),
             waiting: Vec::new(),
@@ -202,7 +199,7 @@ impl<'a> Merge<'a> {
         }
         let own = Some(parsed.expiry_ms()).filter(|expiry_ms| *expiry_ms != 0);
         for expiry_ms in own.into_iter().chain(field_expiry(parsed.redis_kind(), parsed.value())) {
-            self.push(due_key(&key, expiry_ms, self.clock_ms), Some(Bytes::new()))?;
+            self.push(due_key(&key, expiry_ms), Some(Bytes::new()))?;
         }
         self.gaps.settle(&key);
         self.push(key, Some(record)).map(|()| body)

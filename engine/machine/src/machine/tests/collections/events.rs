@@ -3,6 +3,7 @@
 use super::*;
 use crate::machine::changes::{Effect, changes_in};
 use crate::machine::command::{NewPut, StoredKey, encode_bundle, encode_mutations};
+use crate::machine::replay::Replay;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -219,6 +220,30 @@ fn write_reports_the_expired_value_that_it_overwrites_unread() {
     let mut earlier = machine();
     write(&mut earlier, 1, "SET k 1 PX 7000");
     assert_eq!(report_of(&mut earlier, Level(8), 7001, "SET k 2")[1], "set k");
+}
+
+#[test]
+fn write_reports_an_expiry_whose_removal_was_postponed() {
+    for restarts in [false, true] {
+        let mut machine = machine();
+        write(&mut machine, 1, "SET k 1 PX 100; SET swept 1 PX 100");
+        let hold = |machine: &mut Machine, time_ms, hold_ms| {
+            let mut request = Request { time_ms, level: Level(9), ..one_shard("PING") };
+            let namespace = request.program.commands.pop().unwrap().namespace;
+            let replay = Replay { namespace, epoch: 1, copy: 1, hold_ms, ..Replay::default() };
+            request.program.commands.insert(0, replay.directive());
+            request.apply(machine);
+        };
+        hold(&mut machine, 1, 60_000);
+        next(&mut machine, |index| normal(index, encode_removal(200, index)));
+        hold(&mut machine, 200, 0);
+        assert_eq!(reported(&mut machine)[1], "");
+        if restarts {
+            machine = Machine::open(machine.engine().clone(), founders()).unwrap();
+        }
+        assert_eq!(report_of(&mut machine, Level(9), 300, "SET k 2")[1], "expired k, set k");
+        assert_eq!(expire_all(&mut machine), ["5200 expired swept"]);
+    }
 }
 
 #[test]
