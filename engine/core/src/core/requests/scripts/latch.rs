@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 
 use super::Turn;
 use super::results::Proposal;
+use crate::cluster::level::Level;
 use crate::core::{Origin, ReplicaId};
 use crate::scripting::{Control, Overlay, Permit, request};
 
@@ -91,6 +92,8 @@ pub(super) struct Latch {
     pub barrier: Index,
     /// The first version of the batch's task, and its control.
     pub running: Option<(u64, Arc<Control>)>,
+    /// The feature level at which the last batch has run.
+    pub level: Level,
     /// Only a staged job stays here beyond its turn.
     pub proposal: Option<Proposal>,
     pub large: Option<Large>,

@@ -10,6 +10,7 @@ use script::Stop;
 use super::Turn;
 use super::latch::{Job, Large, Latch, Proposed, Version};
 use super::staging::{Staging, discard_parts};
+use crate::cluster::level::Level;
 use crate::core::Effect;
 use crate::core::replica::Clock;
 use crate::machine::{ReadError, may_sweep_before};
@@ -30,12 +31,15 @@ pub(super) struct Proposal {
     commands: usize,
     /// See [`Executed::entry_ms`].
     entry_ms: Range<u64>,
+    /// The feature level at which it has run.
+    level: Level,
 }
 
 impl Proposal {
     /// True if the job has seen a key or a field as it is no longer, or not yet. A read could contradict its entry.
+    /// Also true if the level has risen, so that the entry's commands could mean something else than they did in the run.
     pub fn is_outdated(&self, turn: &Turn<'_>) -> bool {
-        !self.entry_ms.contains(&turn.stamp_ms(self.request.shard))
+        !self.entry_ms.contains(&turn.stamp_ms(self.request.shard)) || self.level != turn.clock.level
     }
 }
 
@@ -227,8 +231,9 @@ impl Latch {
         let (commands, op) = (program.commands.len(), Op::Execute { program, consistency });
         let request =
             Request { id: job.id, shard: self.replica.shard, epoch: turn.clock.epoch, namespace: 0, op };
+        let (staging, level) = (None, self.level);
         let proposal =
-            Proposal { job, request, adds_data, is_large, staging: None, version, commands, entry_ms };
+            Proposal { job, request, adds_data, is_large, staging, version, commands, entry_ms, level };
         let earlier = self.proposal.replace(proposal);
         assert!(earlier.is_none(), "a staged job is the last one of its chain");
         None

@@ -133,7 +133,7 @@ impl Latch {
         let (first_version, control) = (PROVISIONAL + tasks.started, Arc::<Control>::default());
         tasks.started += u64_of(self.batch.len());
         self.steps += 1;
-        self.running = Some((first_version, control.clone()));
+        (self.running, self.level) = (Some((first_version, control.clone())), clock.level);
         let next_time = tasks.next_times.entry(shard).or_insert_with(|| (self.term, Arc::default()));
         if next_time.0 != self.term {
             // Under another leader, the shard's time may have gone back.
