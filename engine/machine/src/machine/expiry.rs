@@ -305,15 +305,13 @@ impl Expiries {
             Some((last, _)) if page.more => (due_of(last), last.to_vec()),
             _ => (first_due(engine, &end)?, end.to_vec()),
         };
-        self.end_sweep(exact);
-        if held.has_found_any() {
-            self.note_postponed(clock_ms);
-        }
+        self.end_sweep(exact, held.has_found_any().then_some(clock_ms));
         Ok(keys)
     }
 
-    /// Adds the due records that take the place of swept ones.
-    fn end_sweep(&mut self, exact: Vec<(Bytes, u64, Option<u8>)>) {
+    /// Adds the due records that take the place of swept ones. `held_ms` is the time of a sweep that has postponed removals.
+    fn end_sweep(&mut self, exact: Vec<(Bytes, u64, Option<u8>)>, held_ms: Option<u64>) {
+        held_ms.into_iter().for_each(|clock_ms| self.note_postponed(clock_ms));
         exact.into_iter().for_each(|(key, expiry_ms, bits)| self.add(&key, expiry_ms, bits));
         self.near.on_sweep(self.next_ms);
     }
