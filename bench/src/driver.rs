@@ -323,7 +323,7 @@ impl Measurement {
         this.arrivals.iter().for_each(Arrivals::wake_all);
         let all = async {
             for place in places {
-                place.join().await;
+                place.await;
             }
             false
         };

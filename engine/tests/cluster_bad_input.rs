@@ -1,11 +1,9 @@
 //! Mistakes of clients, operators and disks: each error is reported precisely and affects no other client.
 
 use std::fs;
-use std::io::{self, Read};
+use std::io::Read;
 use std::net::TcpListener;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -18,7 +16,7 @@ use net::version::Versions;
 
 use crate::harness::{
     Cluster, Forge, Groups, Incoming, MIB, Node, Settings, Wire, assert_kept, flip_byte, get_op, key_in,
-    put_op, refuse_io_uring, until, value_of, voters, with_client,
+    put_op, until, value_of, voters, with_client,
 };
 
 /// Time within which an answer arrives on loopback.
@@ -303,34 +301,6 @@ fn the_error_for_a_port_in_use_names_the_key() {
     let listener = TcpListener::bind(node.peer).expect("the port is free");
     node.fails_to_start(EXIT, |_| {}, &["listen.peer", "another process uses this port"]);
     drop(listener);
-    cluster.start_until_led();
-}
-
-#[test]
-fn host_errors_contain_advice() {
-    let mut cluster = Cluster::prepare(Settings::single(1));
-    let node = cluster.node_mut(1);
-    node.fails_to_start(
-        EXIT,
-        |command| refuse_io_uring(command, libc::ENOSYS),
-        &["no io_uring", "Linux 5.8"],
-    );
-    node.fails_to_start(
-        EXIT,
-        |command| refuse_io_uring(command, libc::EPERM),
-        &["not allowed to use io_uring", "io_uring_disabled"],
-    );
-    let too_little = |command: &mut Command| {
-        let limit = libc::rlimit { rlim_cur: 64 << 10, rlim_max: 64 << 10 };
-        // SAFETY: between fork and exec the closure makes one system call and allocates nothing.
-        unsafe {
-            command.pre_exec(move || match libc::setrlimit(libc::RLIMIT_MEMLOCK, &limit) {
-                0 => Ok(()),
-                _ => Err(io::Error::last_os_error()),
-            });
-        }
-    };
-    node.fails_to_start(EXIT, too_little, &["locked memory is 64 KiB", "ulimit -l"]);
     cluster.start_until_led();
 }
 

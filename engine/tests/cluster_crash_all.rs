@@ -34,3 +34,10 @@ fn everything_acknowledged_survives_a_crash_of_all_nodes() {
 fn the_memory_engine_is_rebuilt_from_the_log() {
     crash_and_restart(Settings { engine: "memory", ..Settings::default() });
 }
+
+#[test]
+fn everything_acknowledged_survives_a_crash_without_io_uring() {
+    for (errno, cores) in [(libc::EPERM, 1), (libc::ENOSYS, 2)] {
+        crash_and_restart(Settings { io_uring_error: Some(errno), cores, ..Settings::default() });
+    }
+}

@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::harness::{Cluster, RINGKV, SOON, Secured, Settings, refuse_io_uring, send_signal, until};
+use crate::harness::{Cluster, RINGKV, SOON, Secured, Settings, confine, send_signal, until};
 
 /// A command that runs in the foreground of a user's terminal.
 struct Running {
@@ -111,7 +111,9 @@ fn demo_serves_its_printed_commands() {
     let (home, offset) = (Secured::prepare(), free_offset(0));
     // This installs the profile of another cluster, which the printed commands must not use.
     home.run("ringkv init --out shop --tls --node 1=10.0.0.1");
-    let mut demo = Running::start(&home, &format!("demo --port-offset {offset}"));
+    // Many users try the demo in a container.
+    let mut demo =
+        Running::start_with(&home, &format!("demo --port-offset {offset}"), |it| confine(it, libc::EPERM));
     let nodes = demo.nodes();
     assert!(nodes.len() == 3 && nodes.iter().all(is_running), "{}", demo.said());
     let name = format!("demo-{}", 7051 + offset);
@@ -204,13 +206,9 @@ fn demo_runs_without_direct_io() {
 }
 
 #[test]
-fn demo_explains_an_unfit_host() {
+fn demo_explains_a_port_in_use() {
     let (home, offset) = (Secured::prepare(), free_offset(4));
     let arguments = format!("demo --port-offset {offset}");
-    Running::start_with(&home, &arguments, |command| refuse_io_uring(command, libc::EPERM))
-        .fails_with("seccomp");
-    let error = home.try_run(&format!("ulimit -l 256; TMPDIR=tmp timeout 20 ringkv {arguments}"));
-    assert!(error.as_ref().is_err_and(|error| error.contains("need 1536 KiB")), "{error:?}");
     for port in [8083 + offset, 62791 + offset] {
         let _taken = TcpListener::bind(("127.0.0.1", port)).expect("it was free");
         Running::start(&home, &arguments).fails_with(&format!("listens on 127.0.0.1:{port}"));

@@ -155,8 +155,12 @@ fn executor_sleeps(pid: u32) -> u64 {
 
 #[test]
 fn a_node_that_spins_does_not_sleep_between_writes_and_keeps_them() {
+    [None, Some(libc::EPERM)].into_iter().for_each(spins);
+}
+
+fn spins(io_uring_error: Option<i32>) {
     const WRITES: u64 = 40;
-    let mut cluster = Cluster::prepare(Settings::single(1));
+    let mut cluster = Cluster::prepare(Settings { io_uring_error, ..Settings::single(1) });
     cluster.node(1).edit_config("[node]\n", "[node]\nspin_us = 1000000\n");
     cluster.start_until_led();
     let (mut wire, pid, mut keys) = (cluster.wire_to_leader(1, SOON), cluster.node(1).pid(), Vec::new());

@@ -15,8 +15,8 @@ use tempfile::TempDir;
 
 use crate::client::Http;
 use crate::harness::{
-    Cluster, MIB, Node, Redis, SOON, Said, Settings, SmallDisk, Strace, Wire, cut_at, raise_open_files,
-    repository, scratch, until,
+    Cluster, MIB, Node, RINGKV, Redis, SOON, Said, Settings, SmallDisk, Strace, Wire, confine, cut_at,
+    limit_locked_memory, raise_open_files, repository, scratch, until,
 };
 
 const IO_URING_CALLS: [&str; 3] = ["io_uring_setup", "io_uring_enter", "io_uring_register"];
@@ -79,6 +79,11 @@ fn serves(cluster: &mut Cluster, prepare: impl FnOnce(&mut Command)) {
     assert_eq!(Redis::connect(cluster.node(1).resp).ask("SET key value"), Value::OK);
 }
 
+fn assert_log_is_direct(node: &Node) {
+    let segments = node.open_files(|path| path.extension().is_some_and(|it| it == "wal"));
+    assert!(!segments.is_empty() && segments.iter().all(|(_, flags)| flags & libc::O_DIRECT != 0));
+}
+
 fn run(command: &mut Command) -> String {
     Said::run(command).exits(0).out
 }
@@ -95,16 +100,12 @@ fn a_node_starts_if_the_first_device_of_its_kind_is_a_partition() {
     let devices = mock(&[(format!("{major}:0/partition").as_str(), "16")]);
     let prepare = |command: &mut Command| replace(command, "/sys/dev/block", devices.path());
     serves(&mut cluster, prepare);
-    assert_eq!(cluster.node(1).wait_to_say("the log uses the page cache", 1), 1);
-    let line = doctor(cluster.node(1), "log device", prepare);
-    assert!(line.starts_with("advice") && line.contains(&format!("/sys/dev/block/{major}:0/")), "{line}");
+    assert_log_is_direct(cluster.node(1));
 
-    // With the real devices, the same log is written directly.
+    // With the real devices, glommio opens the same log.
     cluster.kill_all();
     serves(&mut cluster, |_| {});
-    let segments = cluster.node(1).open_files(|path| path.extension().is_some_and(|it| it == "wal"));
-    assert!(!segments.is_empty() && segments.iter().all(|(_, flags)| flags & libc::O_DIRECT != 0));
-    assert_eq!(cluster.node(1).wait_to_say("the log uses the page cache", 1), 1);
+    assert_log_is_direct(cluster.node(1));
     cluster.kill_all();
     drop(disk);
 }
@@ -219,7 +220,7 @@ fn pinning_restricts_only_the_executor() {
         let pinned = pinned_threads(node);
         if pinned == executor.as_slice() { Ok(()) } else { Err(format!("{pinned:?}")) }
     });
-    let metrics = String::from_utf8(Http::connect(node.http, SOON).get("/metrics").body).expect("text");
+    let metrics = metrics_of(node);
     assert!(metrics.contains(&format!("ringkv_loop_pinned_cpu{{core=\"0\"}} {cpu}\n")), "{metrics}");
 }
 
@@ -269,22 +270,8 @@ fn unfinished_binary_requests_count_against_the_default_limit_of_the_node() {
 
 #[test]
 fn the_usual_limit_on_locked_memory_costs_one_line() {
-    const CAP_IPC_LOCK: libc::c_ulong = 14;
     let mut cluster = Cluster::prepare(Settings::single(1));
-    serves(&mut cluster, |command| {
-        let limit = libc::rlimit { rlim_cur: 8 << 20, rlim_max: 8 << 20 };
-        // SAFETY: between fork and exec the closure makes two system calls and allocates nothing.
-        unsafe {
-            command.pre_exec(move || {
-                // This fails for other users than root, who do not have the capability.
-                libc::prctl(libc::PR_CAPBSET_DROP, CAP_IPC_LOCK);
-                match libc::setrlimit(libc::RLIMIT_MEMLOCK, &limit) {
-                    0 => Ok(()),
-                    _ => Err(io::Error::last_os_error()),
-                }
-            });
-        }
-    });
+    serves(&mut cluster, |command| limit_locked_memory(command, 8 << 20));
     let node = cluster.node(1);
     assert_eq!((node.says("registering buffers"), node.says("locked memory: the limit is 8192 KiB")), (0, 1));
 }
@@ -319,32 +306,69 @@ fn can_trace() -> bool {
     Strace::missing().inspect(|why| eprintln!("SKIPPED: {why}")).is_none()
 }
 
-fn assert_forbidden_call_is_named(call: &str, errno: &str) {
+/// Checks that the only node serves on epoll, and that all places which tell so name the cause and the remedy.
+fn serves_on_epoll(cluster: &mut Cluster, prepare: impl Fn(&mut Command), cause: &str, remedy: &str) {
+    serves(cluster, &prepare);
+    let node = cluster.node(1);
+    assert_log_is_direct(node);
+    node.wait_to_say(&format!("the node runs without io_uring ({cause}"), 1);
+    let endpoint = node.binary.to_string();
+    let status = run(Command::new(RINGKV).args([
+        "status",
+        "--wait",
+        "30",
+        "--profile",
+        "none",
+        "--endpoints",
+        &endpoint,
+    ]));
+    assert!(status.contains(&format!("node 1 runs without io_uring ({cause}")), "{status}");
+    let mut doctor = node.command("doctor");
+    prepare(&mut doctor);
+    let examined = Said::run(&mut doctor).out;
+    assert!([node.log(), status, examined].iter().all(|text| text.contains(cause) && text.contains(remedy)));
+    assert!(metrics_of(node).contains("\nringkv_io_uring 0\n"));
+    assert_eq!((node.says("io_uring for"), node.says("locked memory:")), (0, 0), "one warning is enough");
+    cluster.kill_all();
+}
+
+fn metrics_of(node: &Node) -> String {
+    String::from_utf8(Http::connect(node.http, SOON).get("/metrics").body).expect("text")
+}
+
+#[test]
+fn node_serves_without_io_uring_and_says_why() {
+    let mut cluster = Cluster::prepare(Settings::single(1));
+    for errno in [libc::EPERM, libc::ENOSYS] {
+        serves_on_epoll(
+            &mut cluster,
+            |command| confine(command, errno),
+            "io_uring_setup: ",
+            "seccomp profile",
+        );
+    }
+    let little = |command: &mut Command| limit_locked_memory(command, 256 << 10);
+    serves_on_epoll(&mut cluster, little, "the limit on locked memory is 256 KiB", "ulimit -l");
+    cluster.node(1).edit_config("[node]\n", "[node]\nio_uring = false\n");
+    serves_on_epoll(&mut cluster, |_| {}, "node.io_uring is false", "remove that setting");
+    cluster.node(1).edit_config("io_uring = false\n", "");
+    serves(&mut cluster, |_| {});
+    assert!(metrics_of(cluster.node(1)).contains("\nringkv_io_uring 1\n"));
+}
+
+#[test]
+fn each_forbidden_call_of_io_uring_is_found() {
     if !can_trace() {
         return;
     }
     let cluster = Cluster::prepare(Settings::single(1));
     let (node, config) = (cluster.node(1), cluster.node(1).config_path());
-    let output = without(call, errno, node, &["serve", "--config", config.to_str().expect("text")]);
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(error.contains(&format!("not allowed to use io_uring ({call}: ")), "{error}");
-    assert!(IO_URING_CALLS.iter().all(|call| error.contains(call)), "{error}");
-    assert_eq!(output.status.code(), Some(3));
-}
-
-#[test]
-fn forbidden_io_uring_setup_is_named() {
-    assert_forbidden_call_is_named("io_uring_setup", "EPERM");
-}
-
-#[test]
-fn forbidden_io_uring_enter_is_named() {
-    assert_forbidden_call_is_named("io_uring_enter", "ENOSYS");
-}
-
-#[test]
-fn forbidden_io_uring_register_is_named() {
-    assert_forbidden_call_is_named("io_uring_register", "EPERM");
+    for (call, errno) in IO_URING_CALLS.into_iter().zip(["EPERM", "ENOSYS", "EPERM"]) {
+        let output = without(call, errno, node, &["doctor", "--config", config.to_str().expect("text")]);
+        let text = String::from_utf8_lossy(&output.stdout);
+        let is_its = |line: &str| line.starts_with("advice") && line.contains(&format!("{call}: "));
+        assert!(text.lines().any(is_its), "{text}");
+    }
 }
 
 #[test]

@@ -464,7 +464,7 @@ fn nodes_survive_all_faults_at_the_same_time() {
     let nodes = if asked.contains(&Fault::Move) { 4 } else { 3 };
     let cores = u32::try_from(from_environment("RINGKV_STORM_CORES", 2)).expect("a few cores");
     let settings = Settings { nodes, replicas: 3, cores, compression: None, ..Settings::small_files() };
-    let site = Site::start(Settings { one_shard: true, ..settings });
+    let site = Site::start(Settings { one_shard: true, ..settings }, seed);
     let operator = Operator::of(&site.cluster);
     // A long run also renews the bases, and prunes.
     let backup = operator.start_backup("--keep 5m");

@@ -61,14 +61,23 @@ fn violation(trace: &Trace, writes: usize, port: u16) -> Option<String> {
     })
 }
 
+/// The log is direct, but its calls can be traced too.
+fn without_io_uring() -> Settings {
+    Settings { io_uring_error: Some(libc::EPERM), shards: 3, ..Settings::default() }
+}
+
 #[test]
 fn an_answer_leaves_after_two_nodes_have_synced_the_write() {
+    [buffered(), without_io_uring()].into_iter().for_each(answer_leaves_after_two_syncs);
+}
+
+fn answer_leaves_after_two_syncs(settings: Settings) {
     if let Some(why) = Strace::missing() {
         println!("SKIPPED: system calls cannot be traced here: {why}");
         return;
     }
     // All writes go to one node, which must stay the leader.
-    let cluster = Cluster::start(Settings { raft: LEADERS_STAY, ..buffered() });
+    let cluster = Cluster::start(Settings { raft: LEADERS_STAY, ..settings });
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let mut wire = cluster.node(leader).wire();
     let key = key_in(&cluster.map(), 1, "traced-");
@@ -163,11 +172,15 @@ fn fault(cluster: &mut Cluster, load: &Load, victim: u64, call: &str, errno: &st
 
 #[test]
 fn a_node_ends_after_a_failed_log_write_and_no_data_are_lost() {
+    [buffered(), without_io_uring()].into_iter().for_each(failed_log_write_ends_the_node);
+}
+
+fn failed_log_write_ends_the_node(settings: Settings) {
     if let Some(why) = Strace::missing() {
         println!("SKIPPED: system calls cannot be made to fail here: {why}");
         return;
     }
-    let mut cluster = Cluster::start(buffered());
+    let mut cluster = Cluster::start(settings);
     let load = Load::start(cluster.endpoints(), LoadConfig::default());
     load.wait_until_writes_flow(load.now(), Duration::from_secs(10));
     fault(&mut cluster, &load, 1, "fdatasync", "EIO", "Input/output error");

@@ -142,14 +142,33 @@ fn runtime_in_drivers_only(file: &SourceFile) -> Vec<String> {
         "net/src/transport",
         "bench/src",
     ];
-    if file.is_outside_driver() || addresses.iter().any(|address| file.is_under(address)) {
+    // These start executors, or run only with io_uring.
+    let with_glommio = [
+        "engine/driver/src/driver/executor",
+        "engine/driver/src/driver/log_ring",
+        "wal/src/disk/dma",
+        "wal/src/disk/transfer",
+        "net/src/transport/alarms",
+        "net/src/transport/readiness",
+        "net/src/transport/runtime",
+        "bench/src/runtime",
+    ];
+    if file.is_outside_driver() || with_glommio.iter().any(|address| file.is_under(address)) {
         return Vec::new();
     }
     let code = without_test_modules(&file.code);
+    if addresses.iter().any(|address| file.is_under(address)) {
+        return find_all(
+            file,
+            &code,
+            &["glommio"],
+            "would fail without io_uring; use `net::transport::runtime`",
+        );
+    }
     find_all(
         file,
         &code,
-        &["glommio"],
+        &["glommio", "runtime::spawn", "runtime::sleep", "runtime::within"],
         "belongs in `driver`, a `socket` of `frontends`, wal/src/disk or net/src/transport",
     )
 }
@@ -466,12 +485,12 @@ fn the_runtime_is_detected_outside_of_drivers() {
     {
         rejects(runtime_in_drivers_only, path, text);
     }
-    for path in [
-        "engine/driver/src/driver.rs",
-        "engine/driver/src/driver/peers.rs",
-        "wal/src/disk/dma.rs",
-        "wal/benches/w.rs",
-    ] {
+    for path in ["engine/driver/src/driver.rs", "engine/driver/src/driver/peers.rs"] {
+        rejects(runtime_in_drivers_only, path, text);
+        accepts(runtime_in_drivers_only, path, "runtime::spawn(work);");
+    }
+    rejects(runtime_in_drivers_only, "engine/core/src/core.rs", "runtime::spawn(work);");
+    for path in ["engine/driver/src/driver/executor.rs", "wal/src/disk/dma.rs", "wal/benches/w.rs"] {
         accepts(runtime_in_drivers_only, path, text);
     }
     accepts(

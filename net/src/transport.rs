@@ -1,5 +1,6 @@
 //! Sockets: the only async code of this crate. For servers and clients on glommio:
 //!
+//! - [`runtime`]: tasks and timers, also on tokio where io_uring is not available.
 //! - [`listener`]: bind (a port in use is an error) and accept raw descriptors.
 //! - [`readiness`]: one epoll instance for the descriptors of an executor.
 //! - [`alarms`]: timers that keep an executor from oversleeping.
@@ -37,6 +38,8 @@ pub mod listener;
 pub mod names;
 #[cfg(feature = "glommio")]
 pub mod readiness;
+#[cfg(feature = "glommio")]
+pub mod runtime;
 #[cfg(feature = "glommio")]
 mod signal;
 #[cfg(any(feature = "glommio", feature = "tokio"))]

@@ -5,7 +5,7 @@
 //! is never recycled: the log only drops its own name.
 
 pub mod blocking;
-pub mod device;
+mod device;
 pub mod dma;
 pub mod files;
 mod folder;

@@ -1,9 +1,7 @@
 //! The same log on real files, through io_uring and direct I/O, and through the page cache.
 
-use std::cell::Cell;
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::rc::Rc;
 use std::time::Duration;
 
 use crate::model::{self, Command, Model, Streams};
@@ -16,6 +14,7 @@ over_both! {
     a_batch_cut_short_on_disk_is_dropped_and_what_was_acknowledged_before_it_stays
     a_flipped_bit_in_acknowledged_records_is_reported_and_quarantine_drops_only_the_touched
     a_folder_admits_one_process_and_only_its_own_node
+    a_segment_is_not_opened_before_the_writes_of_a_former_process_are_over
 }
 
 fn small() -> WalConfig {
@@ -187,7 +186,13 @@ fn both_ways_of_writing_can_continue_the_same_log() {
     executor().run(async {
         let mut model = Model::default();
         for round in 0..6_u64 {
-            let io = if round % 2 == 0 { Io::Direct } else { Io::Buffered };
+            // glommio closes the files of the last round, and so frees their locks, only when it waits.
+            glommio::timer::sleep(Duration::from_millis(1)).await;
+            let io = match round % 3 {
+                0 => Io::Direct,
+                1 => Io::DirectOnThread,
+                _ => Io::Buffered,
+            };
             let mut rig = Rig::open(dir.path(), &small(), io).await.expect("a sound folder");
             rig.assert_holds(&model.now).await;
             for index in round * 30 + 1..=round * 30 + 30 {
@@ -253,34 +258,23 @@ fn plain_entry(index: u64) -> Entry {
 
 /// A write that the device received before its process was killed holds the file open until the write ends,
 /// and with it the lock.
-#[test]
-fn a_segment_is_not_opened_before_the_writes_of_a_former_process_are_over() {
-    const LOOKS: u32 = 20;
+fn a_segment_is_not_opened_before_the_writes_of_a_former_process_are_over(io: Io) {
     let dir = folder();
-    executor().run(async {
-        let mut rig = Rig::open(dir.path(), &small(), Io::Direct).await.expect("a new folder");
+    let written = executor().run(async {
+        let mut rig = Rig::open(dir.path(), &small(), Io::DirectOnThread).await.expect("a new folder");
         rig.wal.borrow_mut().append(StreamId(1), &[plain_entry(1)]);
-        let written = rig.settle().await.expect("one batch");
-        drop(rig);
-        let under_way = fs::File::open(dir.path().join(wal::file_name(written.segment))).expect("a segment");
-        under_way.lock_shared().expect("not locked yet");
-        let path = dir.path().to_owned();
-        let opening = glommio::spawn_local(async move { Rig::open(&path, &small(), Io::Direct).await });
-        let opened = Rc::new(Cell::new(false));
-        let opening = {
-            let opened = opened.clone();
-            glommio::spawn_local(async move {
-                let rig = opening.await;
-                opened.set(true);
-                rig
-            })
-        };
-        for _ in 0..LOOKS {
-            glommio::timer::sleep(Duration::from_millis(5)).await;
-            assert!(!opened.get(), "a write may still land");
-        }
-        drop(under_way);
-        let rig = opening.await.expect("a sound folder");
-        assert_eq!(rig.wal.borrow().last_index(StreamId(1)), 1);
+        rig.settle().await.expect("one batch")
     });
+    let under_way = fs::File::open(dir.path().join(wal::file_name(written.segment))).expect("a segment");
+    under_way.lock_shared().expect("not locked yet");
+    let opening = std::thread::spawn(move || {
+        executor().run(async {
+            let rig = Rig::open(dir.path(), &small(), io).await.expect("a sound folder");
+            rig.wal.borrow().last_index(StreamId(1))
+        })
+    });
+    std::thread::sleep(Duration::from_millis(500));
+    assert!(!opening.is_finished(), "a write may still land");
+    drop(under_way);
+    assert_eq!(opening.join().expect("it opens"), 1);
 }

@@ -49,7 +49,7 @@ pub async fn load(worker: &Rc<Worker>, clients: &[Client]) -> Result<()> {
     }
     let mut result = Ok(());
     for place in places {
-        result = result.and(place.join().await);
+        result = result.and(place.await);
     }
     result
 }

@@ -11,6 +11,7 @@
 //!   descriptors  divides the open files between the engine and clients
 //!   space        free disk space, and how much of it must stay free
 //!   files        durable operations on files; tests can stop at each of them
+//!   uring        decides whether the process uses io_uring
 //!   ring         reads of files through io_uring, many at a time
 //!   background   threads that may take long
 //!   allocator    arenas for the cores
@@ -41,11 +42,11 @@ pub mod ring;
 pub mod signals;
 pub mod space;
 pub mod striped;
+pub mod uring;
 
-use std::io;
 use std::sync::OnceLock;
 
-use io_uring::{IoUring, Probe};
+use net::transport::runtime::{LOCKED_BYTES_MIN, check_io_uring};
 use rlimit::Resource;
 use thiserror::Error;
 
@@ -62,30 +63,6 @@ pub fn commit() -> &'static str {
 /// Reasons why a node cannot run on this host.
 #[derive(Debug, Error)]
 pub enum HostError {
-    /// The kernel has no io_uring.
-    #[error(
-        "this kernel has no io_uring ({0}); RingKV needs Linux 5.8 or newer with io_uring enabled; see `sysctl kernel.io_uring_disabled`, and allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile; docs/install.md has one for Docker and Kubernetes"
-    )]
-    NoIoUring(io::Error),
-    /// io_uring is forbidden to this process.
-    #[error(
-        "this process is not allowed to use io_uring ({0}); set `sysctl kernel.io_uring_disabled=0`, or allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile; docs/install.md has one for Docker and Kubernetes"
-    )]
-    IoUringForbidden(io::Error),
-    /// The limit on locked memory is too low for the io_uring rings.
-    #[error(
-        "the limit on locked memory is {limit_kib} KiB, and {cores} core(s) need {needed_kib} KiB for io_uring, beside that of this \
-         user's other processes; raise it with `ulimit -l unlimited`, `LimitMEMLOCK=infinity` in the systemd unit, \
-         or linux-tuning/limits.conf"
-    )]
-    LockedMemory {
-        /// Current limit.
-        limit_kib: u64,
-        /// Required limit.
-        needed_kib: u64,
-        /// Number of executors.
-        cores: u32,
-    },
     /// A CPU in `node.cpus` does not exist, or this process may not use it.
     #[error(
         "node.cpus contains CPU {cpu}, but this process may only use the CPUs {allowed:?}; correct node.cpus"
@@ -99,7 +76,7 @@ pub enum HostError {
 }
 
 /// Locked memory for the rings of one executor; the runtime refuses to start with less.
-const LOCKED_KIB_PER_CORE: u64 = 512;
+const LOCKED_KIB_PER_CORE: u64 = LOCKED_BYTES_MIN / 1024;
 
 /// Memory that a core's executor registers with the kernel for direct I/O.
 pub const IO_MEMORY_BYTES: usize = 32 << 20;
@@ -113,15 +90,8 @@ pub const SCRIPT_THREADS_MAX: usize = 4;
 /// behind the writes of the log. One at a time would hardly keep up with them.
 pub const PASSES_PER_STORE_THREAD: usize = 2;
 
-/// Checks the kernel, the limits and the CPUs.
-pub fn check(cores: u32, cpus: &[usize]) -> Result<(), HostError> {
-    examine::check_kernel()?;
-    check_io_uring()?;
-    // The runtime refuses a lower limit. Whether the rings count against it depends on the kernel and on the capabilities of
-    // the process, so only their creation can tell.
-    if locked_limit_kib() < LOCKED_KIB_PER_CORE {
-        return Err(lacks_locked_memory(cores));
-    }
+/// Checks that the process may use these CPUs.
+pub fn check(cpus: &[usize]) -> Result<(), HostError> {
     let allowed = pinning::allowed_cpus();
     match cpus.iter().find(|cpu| !allowed.contains(cpu)) {
         Some(&cpu) => Err(HostError::NoSuchCpu { cpu, allowed }),
@@ -129,37 +99,11 @@ pub fn check(cores: u32, cpus: &[usize]) -> Result<(), HostError> {
     }
 }
 
-/// Makes all three system calls of io_uring: a seccomp profile may allow only some of them.
-fn check_io_uring() -> Result<(), HostError> {
-    let ring = IoUring::new(2).map_err(|error| io_uring_error("io_uring_setup", false, &error))?;
-    ring.submit().map_err(|error| io_uring_error("io_uring_enter", true, &error))?;
-    let probed = ring.submitter().register_probe(&mut Probe::new());
-    probed.map_err(|error| io_uring_error("io_uring_register", true, &error))
-}
-
-/// Explains why the system call `call` has failed.
-fn io_uring_error(call: &str, has_ring: bool, error: &io::Error) -> HostError {
-    let named = io::Error::new(error.kind(), format!("{call}: {error}"));
-    match error.raw_os_error() {
-        Some(libc::EPERM | libc::EACCES) => HostError::IoUringForbidden(named),
-        // A kernel has all three calls or none, but some seccomp profiles answer like this.
-        Some(libc::ENOSYS) if has_ring => HostError::IoUringForbidden(named),
-        Some(libc::ENOMEM) => lacks_locked_memory(1),
-        _ => HostError::NoIoUring(named),
-    }
-}
-
-/// Returns the error for rings that the kernel refuses with `ENOMEM`.
-pub fn lacks_locked_memory(cores: u32) -> HostError {
-    let needed_kib = LOCKED_KIB_PER_CORE * u64::from(cores.max(1));
-    HostError::LockedMemory { limit_kib: locked_limit_kib(), needed_kib, cores }
-}
-
 /// Returns the number of cores that the limit on locked memory allows. Half of it is left to the rings of other threads.
 #[must_use]
 pub fn lockable_cores() -> u32 {
     let cores = u32::try_from(locked_limit_kib() / (2 * LOCKED_KIB_PER_CORE)).ok();
-    cores.filter(|_| !may_lock_memory()).unwrap_or(u32::MAX)
+    cores.filter(|_| !may_lock_memory() && check_io_uring().is_ok()).unwrap_or(u32::MAX)
 }
 
 /// Returns the locked memory that cores need to register their buffers. glommio does so with three rings, and the kernel
@@ -238,19 +182,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_runs_the_tests_runs_a_node() {
-        check(1, &[]).expect("the test host has io_uring");
-    }
-
-    #[test]
     fn a_cpu_that_is_not_there_is_named() {
-        let error = check(1, &[100_000]).unwrap_err().to_string();
+        let error = check(&[100_000]).unwrap_err().to_string();
         assert!(error.contains("CPU 100000"), "{error}");
-    }
-
-    #[test]
-    fn the_error_for_locked_memory_contains_the_needed_amount() {
-        let error = HostError::LockedMemory { limit_kib: 64, needed_kib: 512, cores: 1 }.to_string();
-        assert!(error.contains("512 KiB") && error.contains("ulimit -l"), "{error}");
     }
 }

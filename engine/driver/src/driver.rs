@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use gateway::Gateway;
 use net::map::ClusterMap;
 use net::protocol::{Op, Reply, Request};
-use net::transport::ConnectionConfig;
 use net::transport::readiness::{self, Notifier};
+use net::transport::{ConnectionConfig, runtime};
 use net::types::{Limits, RequestId};
 use raft::Nanos;
 
@@ -306,33 +306,33 @@ impl Driver {
     fn start_tasks(self: &Rc<Self>) {
         self.peers.report_set_back();
         self.peers.clone().follow_map();
-        glommio::spawn_local(self.clone().keep_time()).detach();
-        glommio::spawn_local(self.clone().keep_routes()).detach();
-        glommio::spawn_local(self.clone().make_room()).detach();
+        runtime::spawn(self.clone().keep_time()).detach();
+        runtime::spawn(self.clone().keep_routes()).detach();
+        runtime::spawn(self.clone().make_room()).detach();
         self.spawn_receiver(self.clone().receive_from_store());
         self.spawn_receiver(self.clone().receive_from_readers());
-        glommio::spawn_local(self.clone().watch_ring()).detach();
-        glommio::spawn_local(self.clone().keep_store_stats()).detach();
-        glommio::spawn_local(self.clone().survey_shards()).detach();
-        glommio::spawn_local(self.clone().keep_scrubbing()).detach();
-        glommio::spawn_local(self.clone().publish_load()).detach();
+        runtime::spawn(self.clone().watch_ring()).detach();
+        runtime::spawn(self.clone().keep_store_stats()).detach();
+        runtime::spawn(self.clone().survey_shards()).detach();
+        runtime::spawn(self.clone().keep_scrubbing()).detach();
+        runtime::spawn(self.clone().publish_load()).detach();
         let (disk, spin) = (self.disk.clone(), Duration::from_micros(self.config.node.spin_us));
         let is_allowed = move || !disk.needs_glommio();
-        glommio::spawn_local(readiness::wait_directly(executor::PREEMPT, spin, is_allowed)).detach();
+        runtime::spawn(readiness::wait_directly(executor::PREEMPT, spin, is_allowed)).detach();
         if self.mesh.core == 0 {
-            glommio::spawn_local(self.clone().register_own_entry()).detach();
+            runtime::spawn(self.clone().register_own_entry()).detach();
             self.watch_for_copies();
-            glommio::spawn_local(self.clone().keep_users_current()).detach();
-            glommio::spawn_local(self.clone().follow_messages()).detach();
-            glommio::spawn_local(self.clone().save_founders()).detach();
-            glommio::spawn_local(self.clone().look_for_newer_map()).detach();
-            glommio::spawn_local(self.clone().keep_history()).detach();
+            runtime::spawn(self.clone().keep_users_current()).detach();
+            runtime::spawn(self.clone().follow_messages()).detach();
+            runtime::spawn(self.clone().save_founders()).detach();
+            runtime::spawn(self.clone().look_for_newer_map()).detach();
+            runtime::spawn(self.clone().keep_history()).detach();
         }
     }
 
     /// Starts a task that other threads wake often.
     fn spawn_receiver(&self, task: impl Future<Output = ()> + 'static) {
-        glommio::spawn_local(Notifier::run(task)).detach();
+        runtime::spawn(Notifier::run(task)).detach();
     }
 
     /// Runs the turns of the core.
@@ -345,7 +345,7 @@ impl Driver {
             }
             if self.inbox.end_turn() {
                 // The writes, flushes and apply tasks of this turn start before the next turn.
-                glommio::executor().yield_now().await;
+                runtime::yield_now().await;
             }
         }
     }
@@ -479,7 +479,7 @@ impl Driver {
                 self.store.keep(SnapshotJob::Take { replica, engine, founders });
             }
             Effect::SendSnapshot { replica, engine, offer } => {
-                glommio::spawn_local(self.clone().send_snapshot(replica, engine, offer)).detach();
+                runtime::spawn(self.clone().send_snapshot(replica, engine, offer)).detach();
             }
             Effect::InstallSnapshot { replica, engine, snapshot } => {
                 self.store.install(replica, engine, snapshot);
@@ -511,7 +511,7 @@ impl Driver {
             }
             Effect::Report(reports) => self.mesh.send(0, MeshMessage::Reports(reports)),
             Effect::Stopped => {
-                glommio::spawn_local(self.clone().finish()).detach();
+                runtime::spawn(self.clone().finish()).detach();
             }
         }
     }
@@ -530,7 +530,7 @@ impl Driver {
         let (mut was_full, mut was_ample) = (false, false);
         loop {
             let due = Instant::now() + pause;
-            glommio::timer::sleep(pause).await;
+            runtime::sleep(pause).await;
             self.load.borrow_mut().event_loop.record(due.elapsed());
             let is_full = self.space.is_full();
             if std::mem::replace(&mut was_full, is_full) != is_full {
@@ -554,7 +554,7 @@ impl Driver {
     async fn make_room(self: Rc<Self>) {
         let mut seen = BTreeMap::new();
         loop {
-            glommio::timer::sleep(MAKE_ROOM_PAUSE).await;
+            runtime::sleep(MAKE_ROOM_PAUSE).await;
             if !self.space.is_full() {
                 continue;
             }
@@ -569,7 +569,7 @@ impl Driver {
             self.store.keep(SnapshotJob::MakeRoom { engines, done });
             // Nothing is ever sent: the channel closes when the work is done.
             let _ = wait.recv_async().await;
-            glommio::timer::sleep(MAKE_ROOM_REST.after(begun.elapsed())).await;
+            runtime::sleep(MAKE_ROOM_REST.after(begun.elapsed())).await;
         }
     }
 }

@@ -218,8 +218,8 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     let signals = signals::block();
     logging::start(&config.log)?;
     config.remarks().iter().for_each(|remark| tracing::warn!("{remark}"));
-    host::raise_limits();
-    host::check(config.cores(), &config.node.cpus)?;
+    host::check(&config.node.cpus)?;
+    host::uring::choose(&config);
     let waits = Waits::watch().map_err(|error| start_failed("a thread", &error))?;
     let step = waits.begin(format!("the data directory {}", config.node.data_dir.display()), waits::DISK);
     host::examine::warn_of_limits(&config);
@@ -333,7 +333,9 @@ fn attend(
             data.begun()?;
             state.serve();
             tracing::info!(node = config.node.id, cores = config.cores(), binary = %config.listen.binary,
-                peer = %config.listen.peer, ports = ?ports::others_of(config), seconds = started.elapsed().as_secs_f64(), "the node is serving");
+                peer = %config.listen.peer, ports = ?ports::others_of(config), io = host::uring::interface(),
+                seconds = started.elapsed().as_secs_f64(), "the node is serving");
+            host::uring::obstacle().iter().for_each(|obstacle| tracing::warn!("the node {obstacle}"));
             ports::uses_of(config).for_each(|line| tracing::info!("{line}"));
         }
         if serving == 0 {
@@ -433,14 +435,9 @@ struct CoreSetup {
 
 impl CoreSetup {
     fn start(self, news: NewsSender) -> Result<(), ServeError> {
-        let (core, cores, cpu) = (self.mesh.core, self.config.cores(), self.cpu().or(self.chosen_cpu));
-        // The driver spins on the epoll instance. If glommio spun, it would miss the ends of log writes.
-        executor::start_core(core, cpu, Duration::ZERO, move || self.run_and_report(news)).map_err(|error| {
-            match error.kind() {
-                io::ErrorKind::OutOfMemory => host::lacks_locked_memory(cores).into(),
-                _ => start_failed("an executor", &error),
-            }
-        })
+        let (core, cpu) = (self.mesh.core, self.cpu().or(self.chosen_cpu));
+        executor::start_core(core, cpu, move || self.run_and_report(news))
+            .map_err(|error| start_failed("an executor", &error))
     }
 
     async fn run_and_report(self, news: NewsSender) {

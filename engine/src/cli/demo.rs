@@ -67,8 +67,6 @@ impl Demo {
         host::raise_limits();
         let directory = Directory::claim(self.data.as_deref())?;
         let count = self.count(directory.path())?;
-        // The limit on locked memory counts for all processes of a user together.
-        host::check(count.into(), &[])?;
         let listed: Vec<Node> =
             (1..=count).map(|id| Node::local(id.into(), PORT - 1 + self.port_offset + id)).collect();
         wait_for_ports(&listed)?;

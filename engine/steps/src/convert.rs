@@ -9,21 +9,12 @@ use raft::{
 };
 
 use crate::cluster::timeline::Timeline;
-use crate::config::WalIo;
 use crate::data_dir::identity::{DirStatus, StoreId};
 use crate::data_dir::snapshot::{Manifest, SnapshotFile};
 use crate::machine::command::{self, KeyPlace, NewValue};
 use crate::machine::redis::WRONG_TYPE;
 use crate::machine::{MutationOutcome, Outcome, ReadError};
 use crate::store::StoreError;
-
-/// Converts the method of writing the log.
-pub fn wal_io(io: WalIo) -> wal::disk::Io {
-    match io {
-        WalIo::Direct => wal::disk::Io::Direct,
-        WalIo::Buffered => wal::disk::Io::Buffered,
-    }
-}
 
 /// Converts a Raft entry to one of the log.
 pub fn wal_entry(entry: Entry) -> wal::Entry {

@@ -12,6 +12,6 @@ pub mod pipeline;
 pub mod transaction;
 pub mod view;
 
-use engine_base::{config, store, width};
+use engine_base::{store, width};
 use engine_files::data_dir;
 use engine_machine::{cluster, machine, scripting};

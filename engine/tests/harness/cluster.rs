@@ -59,7 +59,9 @@ impl Cluster {
         let nodes = (1..=settings.nodes).zip(&addresses).map(|(id, address)| {
             let dir = dir.path().join(format!("node-{id}"));
             fs::create_dir(&dir).expect("the test folder is writable");
-            Node::new(id, *address, dir)
+            let mut node = Node::new(id, *address, dir);
+            node.io_uring_error = settings.io_uring_error;
+            node
         });
         let nodes: Vec<Node> = nodes.collect();
         let cluster = Cluster { settings, nodes, dir, turn };

@@ -63,8 +63,26 @@ impl Forge {
     }
 }
 
-/// Makes `io_uring_setup` fail with this error in a process.
-pub fn refuse_io_uring(command: &mut Command, errno: i32) {
+/// Gives a process this limit on locked memory, also as root.
+pub fn limit_locked_memory(command: &mut Command, bytes: u64) {
+    const CAP_IPC_LOCK: libc::c_ulong = 14;
+    let limit = libc::rlimit { rlim_cur: bytes, rlim_max: bytes };
+    // SAFETY: between fork and exec the closure makes two system calls and allocates nothing.
+    unsafe {
+        command.pre_exec(move || {
+            // This fails for other users than root, who do not have the capability.
+            libc::prctl(libc::PR_CAPBSET_DROP, CAP_IPC_LOCK);
+            match libc::setrlimit(libc::RLIMIT_MEMLOCK, &limit) {
+                0 => Ok(()),
+                _ => Err(io::Error::last_os_error()),
+            }
+        });
+    }
+}
+
+/// Confines a process as a container does by default: `io_uring_setup` fails with this error, and it may lock 64 KiB.
+pub fn confine(command: &mut Command, errno: i32) {
+    limit_locked_memory(command, 64 << 10);
     const ARCH_AT: u32 = 4;
     const NUMBER_AT: u32 = 0;
     const AUDIT_ARCH_X86_64: u32 = 0xC000_003E;

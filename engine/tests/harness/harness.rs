@@ -83,7 +83,7 @@ pub use deadline::{SOON, until, within};
 pub use failure::{Failure, Outcome, is_closed, redis_failure};
 pub use fake_peer::FakePeer;
 pub use files::{bytes_below, copy, files_below, flip_byte, repository, scratch};
-pub use forge::{Forge, refuse_io_uring};
+pub use forge::{Forge, confine, limit_locked_memory};
 pub use groups::{Groups, voters};
 pub use held::Held;
 pub use host_names::HostNames;

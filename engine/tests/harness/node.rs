@@ -78,6 +78,8 @@ pub struct Node {
     pub program: PathBuf,
     /// True if its next start gets the permission to found a cluster. At first, node 1 has it.
     pub founds: bool,
+    /// If set, its next start is [confined](super::confine) with this error.
+    pub io_uring_error: Option<i32>,
     child: Option<Child>,
 }
 
@@ -97,6 +99,7 @@ impl Node {
             dir,
             program,
             founds: id == 1,
+            io_uring_error: None,
             child: None,
         }
     }
@@ -236,6 +239,7 @@ impl Node {
     pub fn start_with(&mut self, prepare: impl FnOnce(&mut Command)) {
         assert!(self.child.is_none(), "node {} runs already", self.id);
         let mut command = serve_command(&self.program, &self.config_path(), &self.log_path());
+        self.io_uring_error.into_iter().for_each(|errno| super::confine(&mut command, errno));
         prepare(&mut command);
         // This waits for the start, because a test may mount a disk first, or correct the configuration.
         if self.founds

@@ -52,6 +52,8 @@ pub struct Settings {
     pub raft: &'static str,
     /// I/O mode of the log: `direct` or `buffered`.
     pub wal_io: &'static str,
+    /// See `Node::io_uring_error`.
+    pub io_uring_error: Option<i32>,
     /// Keys of `[snapshot]`, one per line.
     pub snapshot: &'static str,
     /// Keys of `[resp]`, one per line.
@@ -92,6 +94,7 @@ impl Default for Settings {
             request_timeout_ms: 5_000,
             raft: "",
             wal_io: "direct",
+            io_uring_error: std::env::var_os("RINGKV_TEST_EPOLL").map(|_| libc::EPERM),
             snapshot: "",
             resp: "",
             one_shard: false,

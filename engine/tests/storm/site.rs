@@ -19,6 +19,7 @@ use net::blocking::Client;
 
 use super::Who;
 use super::load::spawn;
+use super::random::Random;
 use crate::harness::{Cluster, Node, Settings, Signal, SmallDisk, TestClock, clocks_missing};
 
 /// Size of a node's disk: several times what the load needs.
@@ -47,6 +48,8 @@ pub struct Site {
     /// The library for test clocks and unreadable sectors, unless this host cannot compile it.
     preloaded: Option<PathBuf>,
     operator: Option<Client>,
+    /// Draws the executor of each start.
+    executors: Random,
 }
 
 /// Equipment of one node.
@@ -60,7 +63,7 @@ pub struct Equipment {
 
 impl Site {
     /// Starts the nodes and waits until every shard has a leader.
-    pub fn start(settings: Settings) -> Site {
+    pub fn start(settings: Settings, seed: u64) -> Site {
         let cluster = Cluster::prepare(settings.clone());
         let equip = |node: &Node| {
             let dir = node.config_path().with_file_name("");
@@ -80,6 +83,7 @@ impl Site {
             exposed: [1, 2],
             preloaded,
             operator: None,
+            executors: Random::new(seed),
         };
         (1..=site.cluster.settings.nodes).for_each(|node| site.start_node(node));
         site.cluster.wait_until_all_shards_have_leaders();
@@ -102,6 +106,7 @@ impl Site {
         if let Some(program) = std::env::var_os("RINGKV_STORM_BIN") {
             node.program = program.into();
         }
+        node.io_uring_error = *self.executors.pick(&[None, None, Some(libc::EPERM), Some(libc::ENOSYS)]);
         let log = node.config_path().with_file_name("log");
         node.start_with(|command| {
             if let Some(library) = &self.preloaded {

@@ -16,7 +16,7 @@ mod prefetch;
 mod relay;
 
 use super::link::{self, LinkError};
-use super::listener::duplicate;
+use super::runtime;
 use super::signal::Signal;
 use super::socket::{Detached, Socket};
 use crate::credentials::Credentials;
@@ -24,7 +24,6 @@ use crate::frame::{Frame, FrameDecoder, FrameError, FrameSink, SendBuffer};
 use crate::types::{Limits, RequestId};
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::poll_fn;
-use glommio::net::TcpStream;
 use meter::Meter;
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::io::{self, IoSlice};
@@ -119,9 +118,7 @@ impl Connection {
         timeout: Duration,
         config: ConnectionConfig,
     ) -> io::Result<Connection> {
-        let stream = TcpStream::connect_timeout(address, timeout).await.map_err(io::Error::from)?;
-        // glommio does not give up a descriptor, so take a duplicate; the original closes with the stream.
-        Connection::from_fd(duplicate(&stream)?, config)
+        Connection::from_fd(runtime::connect(address, timeout).await?, config)
     }
 
     /// Performs the handshakes for TLS and for the cluster secret, if `credentials` have them. `address` is the server's
@@ -150,11 +147,9 @@ impl Connection {
             }
             Ok(self)
         };
-        let late = async {
-            glommio::timer::sleep(timeout).await;
-            Err(LinkError::Io(io::ErrorKind::TimedOut.into()))
-        };
-        futures_lite::future::or(handshakes, late).await
+        runtime::within(timeout, handshakes)
+            .await
+            .unwrap_or_else(|| Err(LinkError::Io(io::ErrorKind::TimedOut.into())))
     }
 
     /// Takes over an accepted socket on the current executor, without TLS.
@@ -226,7 +221,7 @@ impl Connection {
     #[must_use]
     pub fn split(self) -> (FrameReader, FrameSender) {
         let shared = Rc::clone(&self.reader.shared);
-        glommio::spawn_local(write_loop(Rc::clone(&shared))).detach();
+        runtime::spawn(write_loop(Rc::clone(&shared))).detach();
         let handle = Rc::new(SenderHandle { shared, full_bytes: self.config.write_queue_bytes_max });
         (self.reader, FrameSender { handle })
     }
@@ -247,7 +242,7 @@ impl FrameReader {
     /// Those of recv(2): close the connection.
     pub async fn fill(&mut self) -> io::Result<usize> {
         // A peer that always has more to send must not keep the other tasks from running.
-        glommio::executor().yield_if_needed().await;
+        runtime::yield_if_needed().await;
         let (shared, decoder) = (&self.shared, &mut self.decoder);
         let count = poll_fn(|cx| {
             if let Some(meter) = shared.meter.get() {

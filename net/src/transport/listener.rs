@@ -2,18 +2,18 @@
 //! that option, a second server on the same port steals connections instead of failing to start.
 
 use super::readiness::Watched;
-use glommio::sync::Semaphore;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
+use tokio::sync::Mutex;
 
 /// A bound, listening socket of this executor.
 #[derive(Debug)]
 pub struct Listener {
     listener: Watched<std::net::TcpListener>,
     /// Lets one task at a time wait for the socket.
-    waiting: Semaphore,
+    waiting: Mutex<()>,
     address: SocketAddr,
 }
 
@@ -33,7 +33,7 @@ impl Listener {
     pub fn from_std(listener: std::net::TcpListener) -> io::Result<Listener> {
         let address = listener.local_addr()?;
         listener.set_nonblocking(true)?;
-        Ok(Listener { listener: Watched::socket(listener)?, waiting: Semaphore::new(1), address })
+        Ok(Listener { listener: Watched::socket(listener)?, waiting: Mutex::new(()), address })
     }
 
     /// Returns the bound address, with the port that the system chose if port 0 was requested.
@@ -48,14 +48,8 @@ impl Listener {
     /// # Errors
     /// Those of accept(2). `EMFILE` and the like are temporary: pause, then accept again.
     pub async fn accept(&self) -> io::Result<OwnedFd> {
-        let _permit = self.waiting.acquire_permit(1).await?;
+        let _turn = self.waiting.lock().await;
         let (stream, _) = poll_fn(|cx| self.listener.poll_read(cx, std::net::TcpListener::accept)).await?;
         Ok(stream.into())
     }
-}
-
-/// Returns a second descriptor of the same socket.
-pub(super) fn duplicate(socket: &impl AsRawFd) -> io::Result<OwnedFd> {
-    // SAFETY: `socket` is borrowed for the whole call and keeps its descriptor open meanwhile.
-    unsafe { BorrowedFd::borrow_raw(socket.as_raw_fd()) }.try_clone_to_owned()
 }

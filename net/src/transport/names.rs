@@ -50,7 +50,7 @@ static LOOKUPS: Lookups = Mutex::new(BTreeMap::new());
 /// The reason why there is no address, as text.
 #[cfg(feature = "glommio")]
 pub async fn resolve(address: &str, patience: Duration) -> Result<Vec<SocketAddr>, String> {
-    resolve_with(address, patience, glommio::timer::sleep).await.map_err(|why| format!("{address}: {why}"))
+    resolve_with(address, patience, super::runtime::sleep).await.map_err(|why| format!("{address}: {why}"))
 }
 
 /// Like `resolve`, with the timer of any runtime. An error does not repeat the address.

@@ -2,7 +2,7 @@
 //!
 //! glommio would submit a poll to io_uring after every receive, and each completed poll interrupts the executor's CPU, even
 //! while it is busy. Here glommio polls only the epoll instance, so the data that arrive during a turn interrupt nothing.
-//! A busy executor can also [wait there directly](wait_directly).
+//! A busy executor can also [wait there directly](wait_directly). tokio polls that instance in the same way.
 //!
 //! **Invariant**: events are edge-triggered, so a descriptor counts as readable until its owner has emptied it.
 
@@ -15,13 +15,16 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use foldhash::HashMap;
 use futures_lite::AsyncRead;
 use glommio::net::TcpStream;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
+use super::runtime;
 use super::signal::Signal;
 
 pub use direct::wait_directly;
@@ -67,14 +70,18 @@ struct State {
 /// Lives as long as its descriptors. Its task owns nothing, because glommio never frees a task that sleeps when the
 /// executor ends.
 struct Poller {
+    /// The place of `epoll` in tokio. It comes first, because it must end before the descriptor is closed.
+    in_tokio: Option<AsyncFd<RawFd>>,
     epoll: OwnedFd,
     /// By descriptor.
     states: RefCell<HashMap<u64, Rc<State>>>,
     events: RefCell<Vec<libc::epoll_event>>,
-    /// Notified whenever glommio has reported events.
+    /// Notified whenever the executor has reported events.
     activity: Signal,
-    /// The copy of `epoll` that glommio polls, and the task that waits for it.
-    polled: RefCell<Option<(TcpStream, Waker)>>,
+    /// The copy of `epoll` that glommio polls.
+    polled: RefCell<Option<TcpStream>>,
+    /// The task that waits for events.
+    task: RefCell<Option<Waker>>,
 }
 
 impl<T: AsRawFd> Watched<T> {
@@ -146,7 +153,7 @@ impl Drop for Registration {
 
 impl Poller {
     fn current() -> io::Result<Rc<Poller>> {
-        let executor = glommio::executor().id();
+        let executor = if runtime::is_tokio() { usize::MAX } else { glommio::executor().id() };
         if let Some(poller) = CURRENT.with_borrow(|(id, poller)| poller.upgrade().filter(|_| *id == executor))
         {
             return Ok(poller);
@@ -154,10 +161,18 @@ impl Poller {
         // SAFETY: the call takes no pointer, and the new descriptor has no other owner.
         let epoll = unsafe { OwnedFd::from_raw_fd(checked(libc::epoll_create1(libc::EPOLL_CLOEXEC))?) };
         let events = RefCell::new(vec![libc::epoll_event { events: 0, u64: 0 }; EVENTS_MAX.into()]);
-        let (states, activity, polled) = Default::default();
-        let poller = Rc::new(Poller { epoll, states, events, activity, polled });
-        // The caller's queue may have a small share, or be removed while other descriptors remain.
-        glommio::spawn_local_into(Poller::run(Rc::downgrade(&poller)), Default::default())?.detach();
+        // SAFETY: the poller owns the descriptor, and closes it after this registration has ended.
+        let register = || unsafe { AsyncFd::register_with_interest(epoll.as_raw_fd(), Interest::READABLE) };
+        let in_tokio = runtime::is_tokio().then(register);
+        let (in_tokio, (states, activity, polled, task)) = (in_tokio.transpose()?, Default::default());
+        let poller = Rc::new(Poller { in_tokio, epoll, states, events, activity, polled, task });
+        let run = Poller::run(Rc::downgrade(&poller));
+        if runtime::is_tokio() {
+            tokio::task::spawn_local(run);
+        } else {
+            // The caller's queue may have a small share, or be removed while other descriptors remain.
+            glommio::spawn_local_into(run, Default::default())?.detach();
+        }
         CURRENT.set((executor, Rc::downgrade(&poller)));
         Ok(poller)
     }
@@ -175,7 +190,7 @@ impl Poller {
                 .await
                 .is_err()
             {
-                glommio::timer::sleep(POLL_PAUSE).await;
+                runtime::sleep(POLL_PAUSE).await;
             }
             let Some(poller) = this.upgrade() else { return };
             if poller.dispatch(Duration::ZERO) {
@@ -196,6 +211,11 @@ impl Poller {
             let state = self.states.borrow().get(&token).cloned();
             state.inspect(|state| state.wake(events.cast_signed()));
         }
+        drop(events);
+        // tokio would not report the remaining events again.
+        if count == libc::c_int::from(EVENTS_MAX) && self.in_tokio.is_some() {
+            self.dispatch(Duration::ZERO);
+        }
         count > 0
     }
 
@@ -204,22 +224,27 @@ impl Poller {
     /// glommio has no public way to poll a descriptor. But a new stream polls its descriptor before its first receive, which
     /// then fails because this is no socket.
     fn poll_events(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.task.borrow_mut().get_or_insert_with(|| cx.waker().clone());
+        if let Some(epoll) = &self.in_tokio {
+            ready!(epoll.poll_read_ready(cx))?.clear_ready();
+            return Poll::Ready(Ok(()));
+        }
         let mut stream = match self.polled.take() {
-            Some((stream, _)) => stream,
+            Some(stream) => stream,
             // SAFETY: the copy gives up its ownership.
             None => unsafe { TcpStream::from_raw_fd(self.epoll.try_clone()?.into_raw_fd()) },
         };
         if Pin::new(&mut stream).poll_read(cx, &mut [0]).is_ready() {
             return Poll::Ready(Ok(()));
         }
-        self.polled.replace(Some((stream, cx.waker().clone())));
+        self.polled.replace(Some(stream));
         Poll::Pending
     }
 }
 
 impl Drop for Poller {
     fn drop(&mut self) {
-        self.polled.take().into_iter().for_each(|(_, task)| task.wake());
+        self.task.take().into_iter().for_each(Waker::wake);
     }
 }
 

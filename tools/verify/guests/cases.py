@@ -200,7 +200,7 @@ class Run:
         self.guest.run("kill " + " ".join(f"$node{node}" for node in nodes))
         for node in nodes:
             self.guest.run(f"wait $node{node}")
-        self.guest.run("! grep -E 'ERROR|os error 11[^0-9]|damaged|cannot read|io_uring|buffered' /tmp/?.log")
+        self.guest.run("! grep -E 'ERROR|os error 11[^0-9]|damaged|cannot read|io_uring[ ;]|buffered' /tmp/?.log")
 
     def write(self, step: str, kills: bool = False) -> None:
         """Writes new values. With `kills`, kills QEMU while further writes are in flight."""

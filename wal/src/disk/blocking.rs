@@ -1,8 +1,8 @@
-//! Real files through the page cache: `pwrite`, then `fdatasync`, on a separate thread.
+//! Real files without io_uring: `pwrite`, then `fdatasync`, on a separate thread; with O_DIRECT, or through the page cache.
 //!
-//! This disk is for file systems that refuse O_DIRECT (in memory, some network and overlay ones), and for
-//! tracing each write of the log as a system call. It is slower than [`DmaDisk`](super::dma::DmaDisk), but
-//! uses the same files in the same format, so either disk opens what the other wrote.
+//! This disk is for hosts without io_uring, for file systems that refuse O_DIRECT (in memory, some network and overlay
+//! ones), and for tracing each write of the log as a system call. It needs no particular executor. It uses the same files in the
+//! same format as [`DmaDisk`](super::dma::DmaDisk), so either disk opens what the other wrote.
 //!
 //! Invariants: a batch is reported only after an `fdatasync` of its file that began when all of the batch was
 //! written. After a failed write or sync, every later one fails too, because a second sync could report
@@ -12,13 +12,15 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use super::folder::{self, Folder, OpenError};
+use super::transfer::SECTOR_BYTES;
 use super::unfinished::{self, Fill};
 use super::unreadable::read_again;
 use crate::batch::WriteBatch;
@@ -27,7 +29,7 @@ use crate::pool::SegmentTask;
 use crate::read::{ReadExtent, ReadPlan};
 use crate::recovery::{Recovered, Recovery, SegmentFile};
 use crate::segment::{SegmentHeader, file_name, parse_file_name, parse_unfinished_name, unfinished_name};
-use crate::types::SegmentId;
+use crate::types::{BLOCK_BYTES, SegmentId};
 use crate::width::{len_of, to_u64};
 
 /// Number of zeros written at once while filling a segment.
@@ -49,16 +51,22 @@ struct Inner {
     /// Open segments, by id.
     files: RefCell<OpenFiles>,
     writer: Worker<WriteJob>,
-    file_worker: Worker<TaskJob>,
-    /// Held until both threads have ended; keeps a second process out.
+    file_worker: Worker<Job>,
+    reader: Worker<Job>,
+    /// Held until all threads have ended; keeps a second process out.
     _lock: File,
 }
 
 /// A thread and its queue of jobs. Dropping it waits until all jobs are done.
-#[derive(Debug)]
 struct Worker<J> {
     jobs: Option<flume::Sender<J>>,
     thread: Option<JoinHandle<()>>,
+}
+
+impl<J> std::fmt::Debug for Worker<J> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.thread.fmt(f)
+    }
 }
 
 impl<J: Send + 'static> Worker<J> {
@@ -71,6 +79,19 @@ impl<J: Send + 'static> Worker<J> {
     fn send(&self, job: J) -> io::Result<()> {
         let jobs = self.jobs.as_ref().expect("there until it is dropped");
         jobs.send(job).map_err(|_| thread_gone())
+    }
+}
+
+type Job = Box<dyn FnOnce() + Send>;
+
+impl Worker<Job> {
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (done, answer) = flume::bounded(1);
+        self.send(Box::new(move || drop(done.send(work()))))?;
+        answer.recv_async().await.map_err(|_| thread_gone())?
     }
 }
 
@@ -91,18 +112,10 @@ struct WriteJob {
     done: flume::Sender<io::Result<()>>,
 }
 
-#[derive(Debug)]
-struct TaskJob {
-    task: SegmentTask,
-    fill: Fill,
-    /// Receives the file of the new segment, if there is one.
-    done: flume::Sender<io::Result<Option<Arc<File>>>>,
-}
-
 impl BlockingDisk {
     /// Opens a folder, creates it if it does not exist, and recovers the log in it. Blocks meanwhile.
-    pub fn open(dir: &Path, config: &WalConfig) -> Result<(Self, Recovered), OpenError> {
-        let (folder, lock) = folder::claim(dir, config)?;
+    pub fn open(dir: &Path, config: &WalConfig, is_direct: bool) -> Result<(Self, Recovered), OpenError> {
+        let (folder, lock) = folder::claim(dir, config, is_direct)?;
         let (files, segments) = folder.open_segments()?;
         let mut recovery = Recovery::new(config, segments)?;
         while let Some(request) = recovery.poll_read() {
@@ -120,11 +133,13 @@ impl BlockingDisk {
         }
         let writes = folder.clone();
         let writer = Worker::start("wal-write", move |jobs| write_jobs(&writes, &jobs));
-        let tasks = folder.clone();
-        let file_worker = Worker::start("wal-files", move |jobs| task_jobs(&tasks, &jobs));
         let writer = writer.map_err(|source| folder.broken(source))?;
-        let file_worker = file_worker.map_err(|source| folder.broken(source))?;
-        let inner = Inner { folder, files: RefCell::new(files), writer, file_worker, _lock: lock };
+        let start = |name| {
+            Worker::<Job>::start(name, |jobs| jobs.iter().for_each(|job| job()))
+                .map_err(|source| folder.broken(source))
+        };
+        let (file_worker, reader) = (start("wal-files")?, start("wal-read")?);
+        let inner = Inner { folder, files: RefCell::new(files), writer, file_worker, reader, _lock: lock };
         Ok((Self { inner: Rc::new(inner) }, recovered))
     }
 
@@ -142,9 +157,8 @@ impl BlockingDisk {
         if let SegmentTask::Recycle { old: gone, .. } | SegmentTask::Delete { id: gone } = task {
             self.inner.files.borrow_mut().remove(gone);
         }
-        let (done, answer) = flume::bounded(1);
-        self.inner.file_worker.send(TaskJob { task: task.clone(), fill, done })?;
-        match (answer.recv_async().await.map_err(|_| thread_gone())??, task) {
+        let (folder, own) = (self.inner.folder.clone(), task.clone());
+        match (self.inner.file_worker.run(move || folder.run(&own, fill)).await?, task) {
             (Some(file), SegmentTask::Create { header } | SegmentTask::Recycle { header, .. }) => {
                 self.inner.folder.keep_open(&mut self.inner.files.borrow_mut(), header.id, file);
             }
@@ -165,7 +179,7 @@ impl BlockingDisk {
             };
             extents.iter().map(read).collect()
         };
-        glommio::executor().spawn_blocking(read).await
+        self.inner.reader.run(read).await
     }
 
     /// Returns the absolute path of the folder.
@@ -208,10 +222,7 @@ fn write_jobs(folder: &Folder, jobs: &flume::Receiver<WriteJob>) {
 
 fn write_one(folder: &Folder, job: &WriteJob, buffer: &mut Vec<u8>) -> io::Result<()> {
     let batch = &job.batch;
-    if buffer.len() < batch.len_bytes {
-        buffer.resize(batch.len_bytes, 0);
-    }
-    let bytes = &mut buffer[..batch.len_bytes];
+    let bytes = aligned(buffer, batch.len_bytes);
     batch.encode_into(bytes);
     job.file.write_all_at(bytes, batch.offset_bytes).map_err(|err| {
         let path = folder.path(&file_name(batch.segment));
@@ -235,13 +246,6 @@ fn describe(err: &io::Error, place: &str) -> io::Error {
     io::Error::new(err.kind(), format!("{place}: {err}"))
 }
 
-/// The thread that creates, recycles and deletes segments, one at a time.
-fn task_jobs(folder: &Folder, jobs: &flume::Receiver<TaskJob>) {
-    for TaskJob { task, fill, done } in jobs {
-        let _ = done.send(folder.run(&task, fill));
-    }
-}
-
 impl Folder {
     fn run(&self, task: &SegmentTask, fill: Fill) -> io::Result<Option<Arc<File>>> {
         match task {
@@ -259,7 +263,7 @@ impl Folder {
     fn create(&self, header: &SegmentHeader, fill: Fill) -> io::Result<()> {
         let path = self.path(&unfinished_name(header.id));
         let result = match unfinished::create(&self.dir, header, fill) {
-            Ok(true) => write_zeros(&path, header.segment_bytes),
+            Ok(true) => self.open(&path).and_then(|file| write_zeros(&file, header.segment_bytes)),
             ready => ready.map(drop),
         };
         if result.is_err() {
@@ -273,8 +277,10 @@ impl Folder {
     /// that a file called `.wal` always has its own valid header.
     fn name(&self, header: &SegmentHeader) -> io::Result<Arc<File>> {
         let unfinished = self.path(&unfinished_name(header.id));
-        let file = open(&unfinished)?;
-        file.write_all_at(&header.encode(), 0)?;
+        let (file, mut buffer) = (self.open(&unfinished)?, Vec::new());
+        let block = aligned(&mut buffer, BLOCK_BYTES);
+        block.copy_from_slice(&header.encode());
+        file.write_all_at(block, 0)?;
         file.sync_data()?;
         std::fs::rename(unfinished, self.path(&file_name(header.id)))?;
         folder::sync(&self.dir)?;
@@ -291,7 +297,13 @@ impl Folder {
                 continue;
             }
             let Some(id) = parse_file_name(&name) else { continue };
-            let opened = open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
+            let opened = self.open(&path).and_then(|file| {
+                folder::await_former_writes(&file)?;
+                // After a failed sync, the page cache may have data that count as written, but never reached the disk.
+                // SAFETY: the descriptor is open for the whole call, which takes no pointer.
+                unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+                Ok((file.metadata()?.len(), file))
+            });
             let (bytes, file) = opened.map_err(|source| self.failed(id, 0, source))?;
             self.keep_open(&mut files, id, Arc::new(file));
             segments.push(SegmentFile { id, bytes });
@@ -303,18 +315,29 @@ impl Folder {
         files
             .get(&segment)
             .cloned()
-            .map_or_else(|| File::open(self.path(&file_name(segment))).map(Arc::new), Ok)
+            .map_or_else(|| self.options().open(self.path(&file_name(segment))).map(Arc::new), Ok)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<File> {
+        self.options().write(true).open(path)
+    }
+
+    fn options(&self) -> OpenOptions {
+        File::options().read(true).custom_flags(if self.is_direct { libc::O_DIRECT } else { 0 }).clone()
     }
 }
 
-fn open(path: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).write(true).open(path)
+/// Returns a part of `buffer` that suits direct I/O. The buffer grows as needed.
+fn aligned(buffer: &mut Vec<u8>, len: usize) -> &mut [u8] {
+    buffer.resize(buffer.len().max(len + BLOCK_BYTES), 0);
+    let start = buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
+    &mut buffer[start..start + len]
 }
 
 /// Fills a file with zeros that are really written.
-fn write_zeros(path: &Path, bytes: u64) -> io::Result<()> {
-    let file = open(path)?;
-    let zeros = vec![0; FILL_BYTES.min(len_of(bytes))];
+fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
+    let mut buffer = Vec::new();
+    let zeros = aligned(&mut buffer, FILL_BYTES.min(len_of(bytes)));
     let mut at = 0;
     while at < bytes {
         let len = zeros.len().min(len_of(bytes - at));
@@ -326,9 +349,10 @@ fn write_zeros(path: &Path, bytes: u64) -> io::Result<()> {
 
 /// Reads up to `len` bytes at `offset`; fewer where the file ends.
 pub(super) fn read_at(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; len];
-    let mut at = 0;
-    while at < len {
+    let mut buffer = Vec::new();
+    let (bytes, mut at) = (aligned(&mut buffer, len), 0);
+    // Only the end of the file stops a read within a sector, and a direct read could not continue there.
+    while at < len && (at == 0 || (offset + to_u64(at)).is_multiple_of(to_u64(SECTOR_BYTES))) {
         match file.read_at(&mut bytes[at..], offset + to_u64(at)) {
             Ok(0) => break,
             Ok(n) => at += n,
@@ -336,6 +360,5 @@ pub(super) fn read_at(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8
             Err(err) => return Err(err),
         }
     }
-    bytes.truncate(at);
-    Ok(bytes)
+    Ok(bytes[..at].to_vec())
 }

@@ -21,14 +21,13 @@ const PROPERTIES: [&str; 9] = [
     "slaves",
 ];
 
-/// Returns the file in `/sys` that direct I/O in `dir` needs, if it cannot be read. `dir` need not exist yet.
-pub fn missing_property(dir: &Path) -> Option<PathBuf> {
-    let dir = std::path::absolute(dir).ok()?;
-    let device = dir.ancestors().find_map(|dir| dir.metadata().ok())?.dev();
-    let described = PathBuf::from(format!("/sys/dev/block/{}:0", libc::major(device)));
+/// True if glommio finds all that it needs in `/sys` for direct I/O in `dir`. `dir` need not exist yet.
+pub(super) fn suits_glommio(dir: &Path) -> bool {
+    let about =
+        std::path::absolute(dir).ok().and_then(|dir| dir.ancestors().find_map(|dir| dir.metadata().ok()));
+    let Some(about) = about else { return true };
+    let described = PathBuf::from(format!("/sys/dev/block/{}:0", libc::major(about.dev())));
     // glommio uses defaults if there is no such device.
-    if described.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-        return None;
-    }
-    PROPERTIES.iter().map(|name| described.join(name)).find(|path| std::fs::File::open(path).is_err())
+    described.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        || PROPERTIES.iter().all(|name| std::fs::File::open(described.join(name)).is_ok())
 }

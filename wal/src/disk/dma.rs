@@ -8,9 +8,7 @@
 //!
 //! Invariants: one process per folder (a lock file); everything that [`DmaDisk::open`] recovered is durable
 //! when it returns, even if a killed predecessor never saw its writes complete; and no write of the
-//! predecessor is still in progress. The kernel finishes a write that the device received before the process
-//! died. Until then the write holds the file open, with the file's lock. So each segment is locked, and
-//! opening a segment waits for its lock: otherwise an old write could land in a segment that is in use again.
+//! predecessor is still in progress, because each segment is locked, and opening it waits for its lock.
 //!
 //! Invariant: no read or write uses glommio's polled ring. A polled request may not wait, so the kernel repeats one that the
 //! disk cannot take whole: on Linux 6.1, forever.
@@ -19,10 +17,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 
 use glommio::GlommioError;
 use glommio::io::{DmaFile, OpenOptions, ReadResult};
@@ -90,8 +86,7 @@ impl DmaDisk {
     /// Opens a folder, creates it if it does not exist, and recovers the log in it. Call this before the executor opens any
     /// other `DmaFile` on that device: glommio decides with the first one whether to poll.
     pub async fn open(dir: &Path, config: &WalConfig) -> Result<(Self, Recovered), OpenError> {
-        let (folder, lock) = folder::claim(dir, config)?;
-        folder::check_direct_io(&folder.dir)?;
+        let (folder, lock) = folder::claim(dir, config, true)?;
         let disk = Self { inner: Rc::new(Inner { folder, files: RefCell::default(), _lock: lock }) };
         let folder = &disk.inner.folder;
         // glommio polls a device unless its trial read of the first file there fails, and has no other switch. The kernel
@@ -259,7 +254,7 @@ impl DmaDisk {
     /// that a file called `.wal` always has its own valid header.
     async fn name(&self, header: &SegmentHeader) -> io::Result<()> {
         let file = open_durable(&self.inner.folder.path(&unfinished_name(header.id))).await?;
-        lock(&file, libc::LOCK_SH)?;
+        folder::lock(&file, libc::LOCK_SH)?;
         let mut block = file.alloc_dma_buffer(BLOCK_BYTES);
         block.as_bytes_mut().copy_from_slice(&header.encode());
         write_all(&file, Rc::new(block), 0).await?;
@@ -295,7 +290,7 @@ impl DmaDisk {
             let Some(id) = parse_file_name(&name) else { continue };
             let open = async {
                 let file = open_durable(&folder.path(&name)).await?;
-                await_former_writes(&file).await?;
+                folder::await_former_writes(&file)?;
                 let bytes = file.file_size().await.map_err(plain)?;
                 io::Result::Ok((file, bytes))
             };
@@ -340,39 +335,6 @@ async fn open_durable(path: &Path) -> io::Result<DmaFile> {
     let mut options = OpenOptions::new();
     let options = options.read(true).write(true).custom_flags(libc::O_DSYNC);
     options.dma_open(path).await.map_err(plain)
-}
-
-/// Limit on the time that a write of an earlier process may take.
-const FORMER_WRITES_MAX: Duration = Duration::from_secs(60);
-const LOCK_PAUSE: Duration = Duration::from_millis(5);
-
-/// Waits until no write of an earlier process is in progress in a segment, then locks it.
-async fn await_former_writes(file: &DmaFile) -> io::Result<()> {
-    let begun = Instant::now();
-    while !lock(file, libc::LOCK_EX)? {
-        if begun.elapsed() >= FORMER_WRITES_MAX {
-            let why = "a write of the previous process is still in progress; check the disk";
-            return Err(io::Error::new(io::ErrorKind::TimedOut, why));
-        }
-        glommio::timer::sleep(LOCK_PAUSE).await;
-    }
-    // The lock is shared, because a recycled file is opened again while its former segment may still be read.
-    lock(file, libc::LOCK_SH).map(drop)
-}
-
-/// Tries to lock an open file. Returns true if that worked, or if the file system has no locks.
-fn lock(file: &DmaFile, how: libc::c_int) -> io::Result<bool> {
-    // SAFETY: the descriptor is open for the whole call, which takes no pointer.
-    if unsafe { libc::flock(file.as_raw_fd(), how | libc::LOCK_NB) } == 0 {
-        return Ok(true);
-    }
-    let error = io::Error::last_os_error();
-    match error.raw_os_error() {
-        Some(libc::EWOULDBLOCK) => Ok(false),
-        Some(libc::EOPNOTSUPP | libc::ENOLCK | libc::ENOSYS) => Ok(true),
-        Some(libc::EINTR) => Ok(false),
-        _ => Err(error),
-    }
 }
 
 /// Writes the whole buffer, with as many requests as it takes.

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
@@ -85,6 +87,8 @@ pub(super) const LOCK_NAME: &str = "lock";
 pub(super) struct Folder {
     /// The absolute path.
     pub(super) dir: PathBuf,
+    /// True if its segments bypass the page cache.
+    pub(super) is_direct: bool,
     /// How many of the newest segments a disk keeps open: the spares, and those that were written last. It opens older
     /// ones for each read, because a history may have thousands.
     files_max: usize,
@@ -119,7 +123,7 @@ impl Folder {
 }
 
 /// Validates the configuration, then creates and locks the folder. Returns it and the lock.
-pub(super) fn claim(dir: &Path, config: &WalConfig) -> Result<(Folder, File), OpenError> {
+pub(super) fn claim(dir: &Path, config: &WalConfig, is_direct: bool) -> Result<(Folder, File), OpenError> {
     config.validate().map_err(RecoveryError::from)?;
     let at_dir = |source| OpenError::of(dir, source);
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(at_dir)?;
@@ -137,12 +141,15 @@ pub(super) fn claim(dir: &Path, config: &WalConfig) -> Result<(Folder, File), Op
     for folder in [Some(dir.as_path()), dir.parent()].into_iter().flatten() {
         sync(folder).map_err(|source| OpenError::of(folder, source))?;
     }
-    Ok((Folder { dir, files_max: config.pool_max.saturating_add(16) }, lock))
+    if is_direct {
+        check_direct_io(&dir)?;
+    }
+    Ok((Folder { dir, is_direct, files_max: config.pool_max.saturating_add(16) }, lock))
 }
 
 /// Opens the lock file with O_DIRECT, which fails with EINVAL if the file system does not support it. A file
 /// system in memory (tmpfs) is refused too, even if it accepts O_DIRECT, because nothing on it survives.
-pub(super) fn check_direct_io(dir: &Path) -> Result<(), OpenError> {
+fn check_direct_io(dir: &Path) -> Result<(), OpenError> {
     let path = dir.join(LOCK_NAME);
     let opened = OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT).open(&path);
     match opened {
@@ -158,7 +165,6 @@ pub(super) fn check_direct_io(dir: &Path) -> Result<(), OpenError> {
 }
 
 fn in_memory(file: &File) -> io::Result<bool> {
-    use std::os::fd::AsRawFd;
     let mut stats = std::mem::MaybeUninit::<libc::statfs>::uninit();
     // SAFETY: the descriptor is open for the whole call, and the buffer is a `statfs` to be written.
     if unsafe { libc::fstatfs(file.as_raw_fd(), stats.as_mut_ptr()) } != 0 {
@@ -167,6 +173,42 @@ fn in_memory(file: &File) -> io::Result<bool> {
     // SAFETY: the call succeeded, so it filled the buffer.
     let stats = unsafe { stats.assume_init() };
     Ok(stats.f_type == libc::TMPFS_MAGIC)
+}
+
+/// Limit on the time that a write of an earlier process may take.
+const FORMER_WRITES_MAX: Duration = Duration::from_secs(60);
+const LOCK_PAUSE: Duration = Duration::from_millis(5);
+
+/// Waits until no write of an earlier process is in progress in a segment, then locks it. Blocks meanwhile.
+///
+/// The kernel finishes a write that io_uring has passed to the device, even after the end of its process. Until then the write
+/// holds the file open, with the file's lock. Without this wait, it could land in a segment that is in use again.
+pub(super) fn await_former_writes(file: &impl AsRawFd) -> io::Result<()> {
+    let begun = Instant::now();
+    while !lock(file, libc::LOCK_EX)? {
+        if begun.elapsed() >= FORMER_WRITES_MAX {
+            let why = "a write of the previous process is still in progress; check the disk";
+            return Err(io::Error::new(io::ErrorKind::TimedOut, why));
+        }
+        std::thread::sleep(LOCK_PAUSE);
+    }
+    // The lock is shared, because a recycled file is opened again while its former segment may still be read.
+    lock(file, libc::LOCK_SH).map(drop)
+}
+
+/// Tries to lock an open file. Returns true if that worked, or if the file system has no locks.
+pub(super) fn lock(file: &impl AsRawFd, how: libc::c_int) -> io::Result<bool> {
+    // SAFETY: the descriptor is open for the whole call, which takes no pointer.
+    if unsafe { libc::flock(file.as_raw_fd(), how | libc::LOCK_NB) } == 0 {
+        return Ok(true);
+    }
+    let error = io::Error::last_os_error();
+    match error.raw_os_error() {
+        Some(libc::EWOULDBLOCK) => Ok(false),
+        Some(libc::EOPNOTSUPP | libc::ENOLCK | libc::ENOSYS) => Ok(true),
+        Some(libc::EINTR) => Ok(false),
+        _ => Err(error),
+    }
 }
 
 /// Returns the names in the folder, in order.

@@ -20,6 +20,8 @@ pub enum Io {
     /// O_DIRECT and O_DSYNC through io_uring.
     #[default]
     Direct,
+    /// O_DIRECT and `fdatasync` on a thread, for executors other than glommio.
+    DirectOnThread,
     /// Through the page cache, and `fdatasync`.
     Buffered,
 }
@@ -29,8 +31,8 @@ pub enum Io {
 pub enum RealDisk {
     /// [`Io::Direct`].
     Direct(DmaDisk),
-    /// [`Io::Buffered`].
-    Buffered(BlockingDisk),
+    /// [`Io::DirectOnThread`] and [`Io::Buffered`].
+    Blocking(BlockingDisk),
 }
 
 /// The data of one extent of a plan.
@@ -39,30 +41,30 @@ pub enum RealRead {
     /// Data from a [`DmaDisk`].
     Direct(DmaRead),
     /// Data from a [`BlockingDisk`].
-    Buffered(Vec<u8>),
+    Blocking(Vec<u8>),
 }
 
 impl AsRef<[u8]> for RealRead {
     fn as_ref(&self) -> &[u8] {
         match self {
             Self::Direct(read) => read.as_ref(),
-            Self::Buffered(bytes) => bytes,
+            Self::Blocking(bytes) => bytes,
         }
     }
 }
 
 impl RealDisk {
-    /// Opens a folder, creates it if it does not exist, and recovers the log in it. Uses [`Io::Buffered`] on a
-    /// host where direct I/O would crash: see [`device`].
+    /// Opens a folder, creates it if it does not exist, and recovers the log in it. Uses [`Io::DirectOnThread`] on a
+    /// host where glommio would crash (`disk/device.rs`).
     pub async fn open(dir: &Path, config: &WalConfig, io: Io) -> Result<(Self, Recovered), OpenError> {
         Ok(match io {
-            Io::Direct if device::missing_property(dir).is_none() => {
+            Io::Direct if device::suits_glommio(dir) => {
                 let (disk, recovered) = DmaDisk::open(dir, config).await?;
                 (Self::Direct(disk), recovered)
             }
-            Io::Direct | Io::Buffered => {
-                let (disk, recovered) = BlockingDisk::open(dir, config)?;
-                (Self::Buffered(disk), recovered)
+            _ => {
+                let (disk, recovered) = BlockingDisk::open(dir, config, io != Io::Buffered)?;
+                (Self::Blocking(disk), recovered)
             }
         })
     }
@@ -72,7 +74,7 @@ impl RealDisk {
     pub async fn write(&self, batch: WriteBatch) -> io::Result<()> {
         match self {
             Self::Direct(disk) => disk.write(batch).await,
-            Self::Buffered(disk) => disk.write(batch).await,
+            Self::Blocking(disk) => disk.write(batch).await,
         }
     }
 
@@ -92,7 +94,7 @@ impl RealDisk {
     pub async fn run_segment_task_as(&self, task: &SegmentTask, fill: Fill) -> io::Result<SegmentTask> {
         match self {
             Self::Direct(disk) => disk.run_segment_task_as(task, fill).await,
-            Self::Buffered(disk) => disk.run_segment_task_as(task, fill).await,
+            Self::Blocking(disk) => disk.run_segment_task_as(task, fill).await,
         }
     }
 
@@ -100,7 +102,7 @@ impl RealDisk {
     pub async fn read(&self, plan: &ReadPlan) -> io::Result<Vec<RealRead>> {
         Ok(match self {
             Self::Direct(disk) => disk.read(plan).await?.into_iter().map(RealRead::Direct).collect(),
-            Self::Buffered(disk) => disk.read(plan).await?.into_iter().map(RealRead::Buffered).collect(),
+            Self::Blocking(disk) => disk.read(plan).await?.into_iter().map(RealRead::Blocking).collect(),
         })
     }
 
@@ -108,7 +110,7 @@ impl RealDisk {
     pub fn dir(&self) -> &Path {
         match self {
             Self::Direct(disk) => disk.dir(),
-            Self::Buffered(disk) => disk.dir(),
+            Self::Blocking(disk) => disk.dir(),
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::types::BLOCK_BYTES;
 
 /// Direct I/O transfers multiples of this, except at the end of a file.
-const SECTOR_BYTES: usize = 512;
+pub(super) const SECTOR_BYTES: usize = 512;
 /// Pause while the queue has no room for a single block.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 

@@ -16,6 +16,9 @@ macro_rules! over_both {
         mod direct {
             $(#[test] fn $name() { super::$name(wal::disk::Io::Direct) })*
         }
+        mod direct_on_thread {
+            $(#[test] fn $name() { super::$name(wal::disk::Io::DirectOnThread) })*
+        }
         mod buffered {
             $(#[test] fn $name() { super::$name(wal::disk::Io::Buffered) })*
         }

@@ -31,6 +31,13 @@ pub struct Node {
     /// True if the node pins its executors where it has its CPUs to itself.
     #[serde(default)]
     pub pin: bool,
+    /// False if the node does without io_uring even where it is available.
+    #[serde(default = "yes")]
+    pub io_uring: bool,
+}
+
+fn yes() -> bool {
+    true
 }
 
 impl Node {

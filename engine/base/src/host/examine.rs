@@ -15,10 +15,8 @@ use super::cgroup::Limits;
 use super::descriptors::{self, Division};
 use super::ports::{bind_each, is_exposed};
 use super::space::reserve_bytes;
-use super::{
-    HostError, LOCKED_KIB_PER_CORE, check_io_uring, files, locked_limit_kib, may_lock_memory, pinning,
-    registered_kib,
-};
+use super::uring::{self, Obstacle};
+use super::{LOCKED_KIB_PER_CORE, files, locked_limit_kib, may_lock_memory, pinning, registered_kib};
 use crate::config::{Address, Config, EngineKind, WalIo};
 
 mod kernel;
@@ -75,7 +73,8 @@ const MIB: u64 = 1 << 20;
 /// Runs all checks.
 #[must_use]
 pub fn examine(config: &Config) -> Vec<Finding> {
-    let mut findings = vec![kernel::version(), build(), io_uring(), open_files(config, descriptors::limit())];
+    let mut findings =
+        vec![kernel::version(), build(), io_uring(config), open_files(config, descriptors::limit())];
     findings.extend(resources(config));
     findings.push(cores(config, usable_cpus(), config.node.data_dir.join("core-0").exists()));
     findings.extend(pinning::describe(config).map(|found| Finding::good("pinning", found)));
@@ -91,16 +90,6 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     findings.extend(config.security.credentials.tls.iter().flat_map(expiries).map(certificate));
     findings.extend(config.security.secret_files().filter_map(secret_file));
     findings
-}
-
-/// Refuses a kernel that is too old: it may have the system calls of io_uring, but not all that the runtime needs.
-pub(super) fn check_kernel() -> Result<(), HostError> {
-    match kernel::version() {
-        Finding { verdict: Verdict::Fault, found, .. } => {
-            Err(HostError::NoIoUring(io::Error::other(format!("{found} is too old"))))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Returns the number of CPUs that this process can keep busy, within the limit of its container or service.
@@ -147,8 +136,10 @@ fn resources(config: &Config) -> [Finding; 3] {
 
 /// Logs a warning for each limit of the host that lets a node start, but slows it down or may end it later.
 pub fn warn_of_limits(config: &Config) {
-    let logs = log_device(config).into_iter().chain(log_place(config));
-    for Finding { subject, found, remedy, .. } in resources(config).into_iter().chain(logs) {
+    let matters = |it: &Finding| it.subject != "locked memory" || uring::obstacle().is_none();
+    for Finding { subject, found, remedy, .. } in
+        resources(config).into_iter().filter(matters).chain(log_place(config))
+    {
         if let Some(remedy) = remedy {
             tracing::warn!("{subject}: {found}; {remedy}");
         }
@@ -195,12 +186,14 @@ fn secret_file(path: &Path) -> Option<Finding> {
         .then(|| Finding::advice("secrets", format!("{path} is world-readable"), format!("chmod 600 {path}")))
 }
 
-fn io_uring() -> Finding {
-    match check_io_uring() {
-        Ok(()) => Finding::good("io_uring", "available"),
-        Err(error) => {
-            Finding::fault("io_uring", error.to_string(), "see linux-tuning/README.md, 'Limits and kernel'")
-        }
+fn io_uring(config: &Config) -> Finding {
+    match Obstacle::find(config) {
+        None => Finding::good("io_uring", "available"),
+        Some(Obstacle { cause, remedy }) => Finding::advice(
+            "io_uring",
+            format!("{cause}; a node uses epoll, which takes more CPU time"),
+            remedy,
+        ),
     }
 }
 
@@ -211,11 +204,13 @@ fn locked_memory(cores: u32, limit_kib: u64, is_exempt: bool) -> Finding {
     let remedy = "raise memlock: `ulimit -l unlimited`, LimitMEMLOCK=infinity in the systemd unit, or linux-tuning/limits.conf";
     let found = |what: String| format!("the limit is {limit_kib} KiB; {cores} core(s) {what}");
     match limit_kib {
-        ..LOCKED_KIB_PER_CORE => Finding::fault("locked memory", found(format!("need {needed} KiB")), remedy),
+        ..LOCKED_KIB_PER_CORE => {
+            Finding::advice("locked memory", found(format!("need {needed} KiB for io_uring")), remedy)
+        }
         limit if is_exempt || limit >= u64::MAX / 1024 => Finding::good("locked memory", "no limit"),
         limit if limit < needed => Finding::advice(
             "locked memory",
-            found(format!("need {needed} KiB to start, on some kernels")),
+            found(format!("need {needed} KiB for io_uring, on some kernels")),
             remedy,
         ),
         limit if limit < wanted => {
@@ -266,24 +261,7 @@ fn cpus(config: &Config, quota_millis: Option<u64>) -> Finding {
 fn disk(config: &Config) -> Vec<Finding> {
     let folder = existing(&config.node.data_dir);
     let direct = direct_io(&folder, config.wal.io);
-    [file_system(&folder), free_space(&folder, config), direct]
-        .into_iter()
-        .chain(log_device(config))
-        .chain(log_place(config))
-        .collect()
-}
-
-/// Reports a log that is buffered although the configuration asks for direct I/O.
-fn log_device(config: &Config) -> Option<Finding> {
-    let mut logs = (0..config.cores()).map(|core| config.node.data_dir.join(format!("core-{core}/wal")));
-    let missing = logs.find_map(|log| wal::disk::device::missing_property(&log));
-    let found = format!(
-        "the log uses the page cache, which is slower and as safe, because the I/O library needs {} for direct I/O",
-        missing.filter(|_| config.wal.io == WalIo::Direct)?.display()
-    );
-    let remedy = "this happens if that device is a partition; put node.data_dir on a device with another major number, \
-                  such as an LVM volume, or set wal.io = \"buffered\"";
-    Some(Finding::advice("log device", found, remedy))
+    [file_system(&folder), free_space(&folder, config), direct].into_iter().chain(log_place(config)).collect()
 }
 
 /// Reports a log whose segments cannot become value files, because a hard link cannot leave its file system.

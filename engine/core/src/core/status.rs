@@ -182,6 +182,10 @@ struct NodeStatus<'a> {
     epoch: u64,
     version: &'static str,
     commit: &'static str,
+    /// `io_uring` or `epoll`, and how to get the first.
+    io: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    io_advice: Option<String>,
     /// The feature level of the cluster, and the highest that this node supports.
     level: Level,
     level_supported: Level,
@@ -336,6 +340,8 @@ impl Core {
             epoch: self.cluster.map.epoch,
             version: env!("CARGO_PKG_VERSION"),
             commit: crate::host::commit(),
+            io: crate::host::uring::interface(),
+            io_advice: crate::host::uring::obstacle().map(ToString::to_string),
             level: self.cluster.map.level_in_use(),
             level_supported: self.config.level,
             has_overview: true,

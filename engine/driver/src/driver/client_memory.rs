@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Poll, Waker, ready};
 use std::time::{Duration, Instant};
 
-use glommio::timer::Timer;
+use net::transport::runtime::Timer;
 
 use super::NodeState;
 use crate::config::Config;

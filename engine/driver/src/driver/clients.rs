@@ -25,7 +25,7 @@ use net::protocol::{
     Reply, Request, decode_request,
 };
 use net::transport::connection::ReadError;
-use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
+use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff, runtime};
 use net::types::{Limits, RequestId};
 
 use self::long_polls::LongPolls;
@@ -303,7 +303,7 @@ impl Clients {
         });
         self.open.borrow_mut().insert(id, client.clone());
         if !self.is_shrinking.replace(true) {
-            glommio::spawn_local(self.clone().shrink_buffers()).detach();
+            runtime::spawn(self.clone().shrink_buffers()).detach();
         }
         match client.memory.run(pin!(self.serve_to_end(id, &client, reader, start_read))).await {
             Some(()) => client.sender.abort(),
@@ -326,13 +326,13 @@ impl Clients {
         client.sender.close();
         // A client that does not read the rest gets only limited time. Its connection counts until the memory
         // is freed.
-        let _ = glommio::timer::timeout(CLOSE_TIMEOUT, async { Ok(client.sender.flushed().await) }).await;
+        runtime::within(CLOSE_TIMEOUT, client.sender.flushed()).await;
     }
 
     /// Frees empty buffers regularly, until there are no connections left.
     async fn shrink_buffers(self: Rc<Self>) {
         while !self.open.borrow().is_empty() {
-            glommio::timer::sleep(SHRINK_PAUSE).await;
+            runtime::sleep(SHRINK_PAUSE).await;
             let open = self.open.borrow();
             let large = open.values().filter(|client| client.memory.bytes() > SHRUNK_BYTES_MAX);
             large.for_each(|client| client.sender.shrink());

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use net::map::{ClusterMap, META_SHARD, NodeInfo};
 use net::peer::{PeerHelloReply, Run, StoreInfo};
 use net::protocol::{Answer as Reply, ClusterOp, ErrorCode, Op};
+use net::transport::runtime;
 
 use super::gateway::{Gateway, Mode};
 use super::handshake::{self, CONNECT_TIMEOUT, HandshakeError};
@@ -203,7 +204,7 @@ impl Search {
                     address,
                     "waiting for an answer from a former address: the original of this node may be starting"
                 );
-                glommio::timer::sleep(PAUSE).await;
+                runtime::sleep(PAUSE).await;
                 continue;
             }
             let is_listed = |node: u64| self.config.cluster.node(node).is_some();
@@ -297,10 +298,10 @@ fn save(config: &Config, runs: &Mutex<Runs>) -> io::Result<()> {
 impl Driver {
     /// Starts the tasks of the first core.
     pub(super) fn watch_for_copies(self: &Rc<Self>) {
-        glommio::spawn_local(self.clone().keep_runs()).detach();
-        glommio::spawn_local(self.clone().call_missing_nodes()).detach();
-        glommio::spawn_local(self.clone().watch_former_addresses()).detach();
-        glommio::spawn_local(self.clone().end_foreign_backup()).detach();
+        runtime::spawn(self.clone().keep_runs()).detach();
+        runtime::spawn(self.clone().call_missing_nodes()).detach();
+        runtime::spawn(self.clone().watch_former_addresses()).detach();
+        runtime::spawn(self.clone().end_foreign_backup()).detach();
     }
 
     fn search(&self) -> Search {
@@ -343,7 +344,7 @@ impl Driver {
         self.leave_if_copy(&[(self.config.node.id, self.config.this_node().peer.clone())].into(), &[]).await;
         while !former.is_empty() && !is_forked {
             // The pauses grow, because the addresses may belong to other machines by now.
-            glommio::timer::sleep(PAUSE.max(self.started.elapsed() / 4)).await;
+            runtime::sleep(PAUSE.max(self.started.elapsed() / 4)).await;
             let (search, nodes) = (self.search(), self.map.get().nodes.clone());
             if let Some((_, node, address)) = search.run(&former, &nodes).await.proof
                 && former.get(&node) == Some(&address)
@@ -364,7 +365,7 @@ impl Driver {
     async fn keep_runs(self: Rc<Self>) {
         let (runs, mut counted, mut marked) = (&self.mesh.node.runs, (Instant::now(), 0), 0);
         loop {
-            glommio::timer::sleep(PAUSE).await;
+            runtime::sleep(PAUSE).await;
             let mut counts = false;
             if counted.0.elapsed() >= COUNT_PAUSE {
                 let cores = self.core.borrow().statuses();
@@ -382,14 +383,13 @@ impl Driver {
             if is_saved {
                 if std::mem::replace(&mut marked, number) != number {
                     let (data, cores) = (self.data.clone(), self.config.cores());
-                    let marks =
-                        glommio::executor().spawn_blocking(move || mark_logs(&data, cores, number)).await;
+                    let marks = runtime::spawn_blocking(move || mark_logs(&data, cores, number)).await;
                     lock(runs).record.marks.extend(marks);
                 }
                 continue;
             }
             let (config, unsaved) = (self.config.clone(), runs.clone());
-            if glommio::executor().spawn_blocking(move || save(&config, &unsaved)).await.is_ok() && counts {
+            if runtime::spawn_blocking(move || save(&config, &unsaved)).await.is_ok() && counts {
                 let map = self.map.get();
                 let linked = map.nodes.iter().filter(|node| self.peers.is_linked(node.id));
                 self.search().ask_all(linked.map(|node| (node.id, node.peer_addr.clone())).collect()).await;
@@ -411,7 +411,7 @@ impl Driver {
             {
                 let _ = call(Registration::op(None)).await;
             }
-            glommio::timer::sleep(PAUSE).await;
+            runtime::sleep(PAUSE).await;
         }
     }
 }

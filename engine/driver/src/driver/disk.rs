@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use net::transport::runtime;
 use raft::{Entry, FetchId, LogReadError};
 use wal::disk::real::RealRead;
 use wal::disk::{Fill, RealDisk};
@@ -29,7 +30,7 @@ pub(super) struct Disk {
     disk: RealDisk,
     dir: PathBuf,
     inbox: Rc<Inbox>,
-    /// Without it, `disk` writes the batches: the log is buffered, or the kernel has refused the ring.
+    /// Without it, `disk` writes the batches: it has a thread for that, or the kernel has refused the ring.
     ring: Option<Rc<LogRing>>,
     writing: Rc<Cell<usize>>,
     /// Number of operations in progress that use glommio's I/O.
@@ -95,7 +96,7 @@ impl Disk {
         let this = self.clone();
         self.writing.set(self.writing.get() + 1);
         self.load.borrow_mut().count(u64_of(batch.len_bytes), Instant::now());
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             let id = batch.id;
             let written = this.write_batch(batch).await;
             this.writing.set(this.writing.get() - 1);
@@ -123,7 +124,7 @@ impl Disk {
     pub fn segment(&self, task: SegmentTask) {
         let this = self.clone();
         let fill = self.load.borrow_mut().fill(Instant::now());
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             let error = match this.in_glommio(this.disk.run_segment_task_as(&task, fill)).await {
                 Ok(done) => return this.inbox.push(Event::SegmentDone { task: done }),
                 Err(error) => error,
@@ -142,7 +143,7 @@ impl Disk {
     /// Reads entries from the log.
     pub fn read(&self, replica: ReplicaId, fetch: FetchId, plan: ReadPlan) {
         let this = self.clone();
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             let result = this.fetch(&plan).await;
             this.inbox.push(Event::EntriesRead { replica, fetch, result });
         })
@@ -153,7 +154,7 @@ impl Disk {
     pub(crate) async fn read_or_lose(&self, plan: &ReadPlan) -> Result<Vec<RealRead>, LogReadError> {
         for attempt in 0..READ_ATTEMPTS {
             if attempt > 0 {
-                glommio::timer::sleep(READ_PAUSE).await;
+                runtime::sleep(READ_PAUSE).await;
             }
             let error = match self.in_glommio(self.disk.read(plan)).await {
                 Ok(buffers) => return Ok(buffers),

@@ -11,7 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use net::protocol::ErrorCode;
-use net::transport::Connection;
+use net::transport::{Connection, runtime};
 
 use super::authenticate::read_hello;
 use super::clients::report;
@@ -85,7 +85,7 @@ pub fn refuse_binary(listeners: &Listeners, config: Arc<Config>) -> io::Result<E
         let ended = executor::run_client(move || async move {
             // These tasks end with the executor.
             for socket in sockets {
-                glommio::spawn_local(refuse_clients(socket, config.clone(), progress.clone())).detach();
+                runtime::spawn(refuse_clients(socket, config.clone(), progress.clone())).detach();
             }
             while stop.wait(None, Some(Duration::ZERO)) {
                 executor::pause(LOOK_PAUSE).await;
@@ -111,7 +111,7 @@ async fn refuse_clients(listener: TcpListener, config: Arc<Config>, progress: Pr
             };
             listeners::refuse(connection, &refusal).await;
         };
-        glommio::spawn_local(async move { pending.hear(answer).await }).detach();
+        runtime::spawn(async move { pending.hear(answer).await }).detach();
     };
     listeners::accept_each(listener, &config, listeners::CLIENT_HELLO_BYTES_MAX, refuse).await;
 }

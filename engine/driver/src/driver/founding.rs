@@ -11,6 +11,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use net::transport::runtime;
+
 use super::presence::roll_call::{self, Reception};
 use super::{Progress, executor};
 use crate::cluster::level::{Level, supported};
@@ -67,7 +69,7 @@ impl Inquiry {
         // All these tasks end with the executor.
         let reception = Reception::new(self.config.clone(), convert::store_info(&self.dir_status)).open(peer);
         for (node, address) in self.others() {
-            glommio::spawn_local(self.clone().ask(node, address.to_owned())).detach();
+            runtime::spawn(self.clone().ask(node, address.to_owned())).detach();
         }
         let (begun, mut log_at) = (Instant::now(), LOG_PAUSE);
         loop {
@@ -106,7 +108,7 @@ impl Inquiry {
                 log_at += log_at.min(10 * LOG_PAUSE);
                 self.log_wait(&missing, listen.is_some());
             }
-            glommio::timer::sleep(LOOK_PAUSE).await;
+            runtime::sleep(LOOK_PAUSE).await;
         }
     }
 
@@ -167,7 +169,7 @@ impl Inquiry {
                     self.silence.borrow_mut().insert(node, why.to_string());
                 }
             }
-            glommio::timer::sleep(ASK_PAUSE).await;
+            runtime::sleep(ASK_PAUSE).await;
         }
     }
 }

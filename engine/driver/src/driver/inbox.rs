@@ -8,6 +8,8 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use net::transport::runtime;
+
 use crate::core::Event;
 
 /// Events that wait for the next turn. The queue is bounded by its sources: connections pause reading while
@@ -52,8 +54,8 @@ impl Inbox {
     /// Like [`Self::tick`], after a delay.
     pub(crate) fn tick_after(self: &Rc<Self>, delay: Duration) {
         let inbox = self.clone();
-        glommio::spawn_local(async move {
-            glommio::timer::sleep(delay).await;
+        runtime::spawn(async move {
+            runtime::sleep(delay).await;
             inbox.tick();
         })
         .detach();

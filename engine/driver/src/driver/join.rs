@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use net::map::{ClusterMap, NodeInfo};
 use net::peer::{PeerHelloReply, StoreInfo};
 use net::protocol::{ClusterOp, ErrorCode, Refusal};
+use net::transport::runtime;
 use net::{Client, ClientConfig, ClientError, ConnectError};
 
 use super::handshake::{self, HandshakeError};
@@ -154,7 +155,7 @@ impl Applicant {
                 );
                 logged_at = Some((Instant::now(), why));
             }
-            glommio::timer::sleep(PAUSE).await;
+            runtime::sleep(PAUSE).await;
         }
     }
 

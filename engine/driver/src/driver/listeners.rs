@@ -14,7 +14,7 @@ use net::protocol::{
     ClientHello, Encoder, ErrorCode, ErrorReport, PROTOCOL_VERSIONS, Request, decode_client_hello,
     is_node_hello,
 };
-use net::transport::{Connection, ConnectionConfig, Detached, Handoff, Listener};
+use net::transport::{Connection, ConnectionConfig, Detached, Handoff, Listener, runtime};
 use net::version::{FLOOR, Level};
 
 use super::authenticate::{Port, read_hello};
@@ -48,11 +48,11 @@ const ACCEPT_LOG_PAUSE: Duration = Duration::from_secs(10);
 /// Starts to accept connections on all ports.
 pub(super) fn open(driver: &Rc<Driver>, listeners: Listeners) {
     for listener in listeners.binary {
-        glommio::spawn_local(accept_clients(driver.clone(), listener)).detach();
+        runtime::spawn(accept_clients(driver.clone(), listener)).detach();
     }
     let pending = Rc::new(PendingConnections::new(PENDING_MAX));
     for listener in listeners.peer {
-        glommio::spawn_local(accept_peers(driver.clone(), pending.clone(), listener)).detach();
+        runtime::spawn(accept_peers(driver.clone(), pending.clone(), listener)).detach();
     }
 }
 
@@ -70,7 +70,7 @@ async fn accept_clients(driver: Rc<Driver>, listener: TcpListener) {
         let is_full = excess > 0 && !driver.mesh.node.anonymous.close_oldest();
         let any_core = next_core;
         next_core = (next_core + 1) % driver.mesh.cores();
-        glommio::spawn_local(admit_client(driver.clone(), connection, slot, any_core, is_full)).detach();
+        runtime::spawn(admit_client(driver.clone(), connection, slot, any_core, is_full)).detach();
     };
     accept_each(listener, &driver.config, CLIENT_HELLO_BYTES_MAX, admit).await;
 }
@@ -115,7 +115,7 @@ pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller
     let hello =
         greeting(driver.config.node.id, driver.mesh.core, &driver.limits, map, driver.cluster_identity());
     let driver = driver.clone();
-    glommio::spawn_local(async move {
+    runtime::spawn(async move {
         let start_read = |time: &super::BatchTime, origin, request: &Request| {
             if is_transaction(&request.op) {
                 Gateway::new(driver.clone()).answer_transaction(origin, request.clone());
@@ -132,7 +132,7 @@ pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller
 async fn accept_peers(driver: Rc<Driver>, pending: Rc<PendingConnections>, listener: TcpListener) {
     let admit = |connection: Connection| {
         driver.mesh.node.peer_accepts.fetch_add(1, Ordering::Relaxed);
-        glommio::spawn_local(admit_peer(driver.clone(), pending.clone(), connection)).detach();
+        runtime::spawn(admit_peer(driver.clone(), pending.clone(), connection)).detach();
     };
     accept_each(listener, &driver.config, PEER_HELLO_BYTES_MAX, admit).await;
 }
@@ -174,8 +174,8 @@ async fn admit_peer(driver: Rc<Driver>, pending: Rc<PendingConnections>, mut con
 /// Serves a peer whose hello was read by this core or another one.
 pub(super) fn serve_peer(driver: &Rc<Driver>, handoff: Handoff, hello: PeerHello) {
     match hello.purpose {
-        Purpose::Messages => glommio::spawn_local(driver.peers.clone().accept(handoff, hello)).detach(),
-        Purpose::Snapshot => glommio::spawn_local(driver.clone().receive_snapshot(handoff, hello)).detach(),
+        Purpose::Messages => runtime::spawn(driver.peers.clone().accept(handoff, hello)).detach(),
+        Purpose::Snapshot => runtime::spawn(driver.clone().receive_snapshot(handoff, hello)).detach(),
         Purpose::Identity => return,
     };
 }
@@ -205,7 +205,7 @@ pub async fn accept_sockets(listener: TcpListener, mut admit: impl FnMut(OwnedFd
                 Err(error) => accept_failed(&error).await,
             }
         }
-        glommio::timer::sleep(BURST_PAUSE).await;
+        runtime::sleep(BURST_PAUSE).await;
     }
 }
 
@@ -218,7 +218,7 @@ async fn accept_failed(error: &io::Error) {
         LOGGED_AT.set(Some(Instant::now()));
         tracing::warn!(%error, "cannot accept connections, trying again; check the limit on open files");
     }
-    glommio::timer::sleep(ACCEPT_PAUSE).await;
+    runtime::sleep(ACCEPT_PAUSE).await;
 }
 
 /// Writes a failed handshake to the audit log if the reason is a wrong certificate or secret.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use net::map::META_SHARD;
 use net::protocol::{Access, Answer, Op, ProgramCommand, Reply};
+use net::transport::runtime;
 
 use super::Driver;
 use super::cpu::Loop;
@@ -229,7 +230,7 @@ impl Driver {
     pub(super) async fn publish_load(self: Rc<Self>) {
         loop {
             self.mesh.node.loops.publish(self.mesh.core, &self.load.borrow().event_loop);
-            glommio::timer::sleep(INTERVAL).await;
+            runtime::sleep(INTERVAL).await;
             let shards = self.core.borrow().engines().into_iter().map(|(shard, _)| shard);
             let shards = shards.filter(|shard| *shard != META_SHARD);
             let locks = ShardLocks::of_core(&self.core.borrow());

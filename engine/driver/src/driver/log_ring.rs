@@ -9,6 +9,7 @@ use std::rc::Rc;
 use glommio::io::DmaBuffer;
 use io_uring::{opcode, types};
 use net::transport::readiness::Notifier;
+use net::transport::runtime;
 use wal::disk::Transfer;
 
 use crate::host;
@@ -47,7 +48,7 @@ impl LogRing {
         // With a low limit, the buffers could take the locked memory that further rings need.
         let spares = if host::may_register_buffers(cores) { register(&queue) } else { Vec::new() };
         let ring = Rc::new(LogRing { queue: RefCell::new(queue), spares: RefCell::new(spares) });
-        glommio::spawn_local(ring.clone().reap(notifier)).detach();
+        runtime::spawn(ring.clone().reap(notifier)).detach();
         Ok(ring)
     }
 
@@ -60,7 +61,7 @@ impl LogRing {
         fill: impl FnOnce(&mut [u8]),
     ) -> io::Result<()> {
         // The messages of this turn leave first, because a commit must also wait for a follower's write.
-        glommio::executor().yield_now().await;
+        runtime::yield_now().await;
         let spare = self.spares.borrow_mut().pop_if(|_| bytes <= BUFFER_BYTES);
         let mut buffer =
             spare.unwrap_or_else(|| Buffer { memory: glommio::allocate_dma_buffer(bytes), index: None });
@@ -93,7 +94,7 @@ impl LogRing {
         // SAFETY: the write owns its buffer, which is on the heap.
         unsafe { self.queue.borrow_mut().push(entry, Write { buffer, ended }) };
         while !self.queue.borrow_mut().submit()? {
-            glommio::timer::sleep(BUSY_PAUSE).await;
+            runtime::sleep(BUSY_PAUSE).await;
         }
         result.recv_async().await.map_err(io::Error::other)
     }

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
+use net::transport::runtime;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -188,7 +189,7 @@ impl Driver {
             let rates = node.loads.shards().iter().fold((0.0, 0.0), add);
             lock(&node.history.0).add(Instant::now(), counts, rates);
             lock(&node.history.0).figures = figures;
-            glommio::timer::sleep(INTERVAL).await;
+            runtime::sleep(INTERVAL).await;
         }
     }
 

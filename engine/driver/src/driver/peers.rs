@@ -23,7 +23,6 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
-use glommio::timer::Timer;
 use net::frame::{Frame, FrameKind};
 use net::peer::repair::{self, Repair};
 use net::peer::{
@@ -31,6 +30,7 @@ use net::peer::{
     decode_messages, decode_paces, decode_sent_at,
 };
 use net::protocol::{ErrorCode, ErrorReport};
+use net::transport::runtime::{self, Timer};
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
 
 use super::clients::report;
@@ -159,7 +159,7 @@ impl Peers {
         for node in map.nodes.iter().filter(|node| node.id > self.config.node.id) {
             for core in (0..node.cores).filter(|core| self.dials(node.id, *core)) {
                 if self.dialled.borrow_mut().insert((node.id, core)) {
-                    glommio::spawn_local(self.clone().dial(node.id, core)).detach();
+                    runtime::spawn(self.clone().dial(node.id, core)).detach();
                 }
             }
         }
@@ -338,7 +338,7 @@ impl Peers {
                 }
             }
             self.lost(node);
-            glommio::timer::sleep(pause).await;
+            runtime::sleep(pause).await;
         }
         if !self.belongs(node, core) {
             tracing::info!(node, core, "a node has left the cluster");

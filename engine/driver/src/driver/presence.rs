@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use net::map::{ClusterMap, META_SHARD, NodeInfo};
 use net::protocol::{Answer, ClusterIdentity, ClusterOp, Op, Refusal};
 use net::transport::client::Target;
+use net::transport::runtime;
 use net::{Client, ClientConfig};
 
 use super::authenticate::credentials;
@@ -120,7 +121,7 @@ impl Driver {
 
     fn begin_saving(self: &Rc<Self>) {
         if !self.saving.is_under_way.replace(true) {
-            glommio::spawn_local(self.clone().save_maps()).detach();
+            runtime::spawn(self.clone().save_maps()).detach();
         }
     }
 
@@ -130,14 +131,14 @@ impl Driver {
         let mut took = Duration::ZERO;
         loop {
             // A task starts at once, while the core is still in the middle of a turn.
-            glommio::executor().yield_now().await;
+            runtime::yield_now().await;
             let unsent = self.saving.unsent.take();
             if matches!(unsent, Unsent::Nothing) {
                 break;
             }
             let map = Arc::new(self.core.borrow().known_map().clone());
             let (data, saved, begun) = (self.data.clone(), map.clone(), Instant::now());
-            let rest = match glommio::executor().spawn_blocking(move || data.save_map(&saved)).await {
+            let rest = match runtime::spawn_blocking(move || data.save_map(&saved)).await {
                 Ok(()) => {
                     lock(&self.mesh.node.runs)
                         .record
@@ -154,7 +155,7 @@ impl Driver {
                     PAUSE
                 }
             };
-            glommio::timer::sleep(rest).await;
+            runtime::sleep(rest).await;
         }
         self.saving.is_under_way.set(false);
     }
@@ -181,11 +182,11 @@ impl Driver {
         let own = self.data.dir_status();
         let mut is_done = !own.founders.is_empty() || own.timeline != Timeline::FIRST;
         while !is_done {
-            glommio::timer::sleep(PAUSE).await;
+            runtime::sleep(PAUSE).await;
             let (data, founders) = (self.data.clone(), convert::dir_status(self.peers.store()).founders);
             // If the disk is full, a later attempt follows.
             is_done = !founders.is_empty()
-                && glommio::executor().spawn_blocking(move || data.note_founders(&founders)).await.is_ok();
+                && runtime::spawn_blocking(move || data.note_founders(&founders)).await.is_ok();
         }
     }
 
@@ -210,7 +211,7 @@ impl Driver {
                     _ => settled = epoch,
                 }
             }
-            glommio::timer::sleep(PAUSE).await;
+            runtime::sleep(PAUSE).await;
         }
     }
 
@@ -221,7 +222,7 @@ impl Driver {
         let (mut linked, mut current) = (Instant::now(), Instant::now());
         let mut shown: Option<(u64, String)> = None;
         loop {
-            glommio::timer::sleep(PAUSE).await;
+            runtime::sleep(PAUSE).await;
             let map = self.map.get();
             let alone = map.nodes.iter().all(|node| node.id == self.config.node.id);
             shown = self.peers.roll_call.newer.take().or(shown).filter(|(epoch, _)| *epoch > map.epoch);

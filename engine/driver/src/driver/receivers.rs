@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use net::transport::runtime;
+
 use super::{Driver, MeshMessage, ServeFrontend, listeners};
 use crate::core::Event;
 use crate::host::fatal::{self, Reason};
@@ -27,7 +29,7 @@ impl Driver {
             }
             MeshMessage::Frontend(visitor, slot) => serve_frontend(visitor, slot),
             MeshMessage::Relay(handoff, target) => {
-                glommio::spawn_local(self.clone().relay(handoff, target)).detach();
+                runtime::spawn(self.clone().relay(handoff, target)).detach();
             }
             MeshMessage::Peer(handoff, hello) => listeners::serve_peer(self, handoff, *hello),
             MeshMessage::Request(origin, request) => {

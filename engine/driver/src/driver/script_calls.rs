@@ -17,6 +17,7 @@ use net::protocol::{
 };
 use net::resp::{self, Value, Version};
 use net::transport::client::Target;
+use net::transport::runtime;
 use net::{Client, ClientError};
 use script::Sha;
 
@@ -334,9 +335,9 @@ impl Gateway {
     }
 
     /// Begins a check that goes on if nobody waits for it.
-    fn begin_check(&self) -> glommio::task::JoinHandle<bool> {
+    fn begin_check(&self) -> runtime::JoinHandle<bool> {
         let gateway = self.clone();
-        glommio::spawn_local(async move { gateway.read_library([]).await.is_ok() }).detach()
+        runtime::spawn(async move { gateway.read_library([]).await.is_ok() }).detach()
     }
 
     /// Learns of a flush, unless that was tried lately or takes long.

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use net::resp::Value;
+use net::transport::runtime;
 use script::Stop;
 
 use super::Driver;
@@ -138,7 +139,7 @@ impl Driver {
         thread.state = State::Working { shard, first_version, control, since: Instant::now() };
         must_be_there(thread.tasks.send(task).is_ok(), "script");
         if !self.scripts.is_watched.replace(true) {
-            glommio::spawn_local(self.clone().watch_script_threads()).detach();
+            runtime::spawn(self.clone().watch_script_threads()).detach();
         }
     }
 
@@ -204,10 +205,10 @@ impl Driver {
     /// Looks at the running tasks, as long as there are any.
     async fn watch_script_threads(self: Rc<Self>) {
         // A task starts at once, while its caller borrows the core. If the thread loses its CPU, a sleep may not wait either.
-        glommio::executor().yield_now().await;
+        runtime::yield_now().await;
         let limit = self.part_of_timeout(ABANDON_PERCENT);
         loop {
-            glommio::timer::sleep(LOOK).await;
+            runtime::sleep(LOOK).await;
             let (mut core, mut is_any_working) = (self.core.borrow_mut(), false);
             for thread in self.scripts.threads.borrow_mut().iter_mut() {
                 let State::Working { shard, first_version, ref control, since } = thread.state else {

@@ -10,6 +10,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use net::transport::runtime;
+
 use super::{Driver, Transfers, snapshots};
 use crate::data_dir::identity::DataDir;
 use crate::data_dir::snapshot::PinnedSnapshot;
@@ -55,7 +57,7 @@ impl Driver {
         loop {
             crate::lock(&self.mesh.node.scrubs.verified_at).insert(self.mesh.core, begun.1);
             while !self.take_scrub_request() && self.scrub_period() == begun.0 {
-                glommio::timer::sleep(PAUSE).await;
+                runtime::sleep(PAUSE).await;
             }
             begun = (self.scrub_period(), Instant::now());
             self.scrub_log().await;
@@ -85,9 +87,9 @@ impl Driver {
         let quarter_s = (self.config.storage.scrub_interval_s / 4).max(1);
         let bytes_per_s = (all_bytes / quarter_s).max(BYTES_PER_S_MIN);
         let due = begun + Duration::from_millis(bytes * 1000 / bytes_per_s);
-        glommio::timer::sleep(READ_REST.after(begun.elapsed())).await;
+        runtime::sleep(READ_REST.after(begun.elapsed())).await;
         while Instant::now() < due && !self.core.borrow().scrub.is_busy() {
-            glommio::timer::sleep(PAUSE.min(due.saturating_duration_since(Instant::now()))).await;
+            runtime::sleep(PAUSE.min(due.saturating_duration_since(Instant::now()))).await;
         }
     }
 
@@ -99,7 +101,7 @@ impl Driver {
             let Some(plan) = plan else { return };
             let read = self.disk.read_or_lose(&plan).await;
             let Ok(buffers) = read else {
-                glommio::timer::sleep(RETRY_PAUSE).await;
+                runtime::sleep(RETRY_PAUSE).await;
                 continue;
             };
             let found = log.borrow().on_scrubbed(&mut pass, buffers.first().map_or(&[][..], AsRef::as_ref));

@@ -22,7 +22,7 @@ use net::peer::{
     PeerEncoder, PeerHello, Purpose, SnapshotAnswer, SnapshotEnd, SnapshotHeader, decode_snapshot_answer,
     decode_snapshot_chunk, decode_snapshot_end, decode_snapshot_header,
 };
-use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
+use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff, runtime};
 use raft::Index;
 
 use super::handshake::send;
@@ -100,7 +100,7 @@ impl Driver {
         offer: SnapshotOffer,
     ) {
         // A task starts at once, while the turn still borrows the core. The transfer may fail without ever waiting.
-        glommio::executor().yield_now().await;
+        runtime::yield_now().await;
         let slot = self.transfers.sending.take().await;
         let begun = Instant::now();
         let result = self.send(engine, offer).await;
@@ -226,7 +226,7 @@ impl Driver {
                 return Ok(Err(why));
             }
             // Chunks may arrive without a pause, so let requests run in between.
-            glommio::yield_if_needed().await;
+            runtime::yield_if_needed().await;
         }
     }
 
@@ -239,7 +239,7 @@ impl Driver {
         let Piece { file, offset, data } = piece;
         let pause = self.transfers.pause_sending(data.len());
         if !pause.is_zero() {
-            glommio::timer::sleep(pause).await;
+            runtime::sleep(pause).await;
         }
         within(STALL_MAX, sender.room()).await?.map_err(|error| error.to_string())?;
         send(sender, |buffer| encoder.snapshot_chunk(file, offset, &data, buffer))
@@ -488,7 +488,7 @@ async fn feed(
         // While this does not read, TCP slows the sender down.
         let pause = transfers.pause_receiving(bytes);
         if !pause.is_zero() {
-            glommio::timer::sleep(pause).await;
+            runtime::sleep(pause).await;
         }
     }
     Ok(())

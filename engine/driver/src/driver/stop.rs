@@ -6,6 +6,8 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use net::transport::runtime;
+
 use super::Driver;
 use super::executor::{until, within};
 use crate::core::Event;
@@ -25,11 +27,11 @@ impl Driver {
     /// Starts the shutdown.
     pub(super) fn stop(self: &Rc<Self>) {
         let this = self.clone();
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             // `/ready` already reports the shutdown. Load balancers need time to notice.
-            glommio::timer::sleep(Duration::from_millis(this.config.node.drain_ms)).await;
+            runtime::sleep(Duration::from_millis(this.config.node.drain_ms)).await;
             this.inbox.push(Event::Shutdown);
-            glommio::timer::sleep(HAND_OVER_MAX).await;
+            runtime::sleep(HAND_OVER_MAX).await;
             this.finish().await;
         })
         .detach();
@@ -53,7 +55,7 @@ impl Driver {
         let others_max = HAND_OVER_MAX + FLUSH_MAX + ANSWER_MAX;
         until(others_max, LOOK, || drained.load(Ordering::SeqCst) >= self.mesh.cores()).await;
         // Let the last answers leave.
-        glommio::timer::sleep(LOOK).await;
+        runtime::sleep(LOOK).await;
         until(REST_MAX, LOOK, || !self.disk.is_writing()).await;
         self.stopped.set(true);
         self.inbox.tick();

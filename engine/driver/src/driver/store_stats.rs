@@ -6,6 +6,8 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use net::transport::runtime;
+
 use super::{Driver, MeshMessage};
 use crate::cluster::placement;
 use crate::core::Engine;
@@ -64,7 +66,7 @@ impl Driver {
             let engines: Vec<(u32, Engine)> = self.core.borrow().engines();
             let earlier = self.load.borrow().sizes.clone();
             // This may wait for the engine's lock, so it must not run on the executor.
-            let figures = glommio::executor().spawn_blocking(move || {
+            let figures = runtime::spawn_blocking(move || {
                 let keys_max = COUNTED_KEYS_MAX / u64_of(engines.len().max(1));
                 let (mut figures, mut sizes) = (Vec::new(), BTreeMap::new());
                 for (shard, engine) in engines {
@@ -81,28 +83,27 @@ impl Driver {
             self.mesh.broadcast(|| MeshMessage::Stores(self.mesh.core, figures.clone()));
             self.on_store_stats(self.mesh.core, figures);
             self.mesh.node.snapshot_bytes.store(self.transfers.own_bytes(), Ordering::Relaxed);
-            glommio::timer::sleep(LOOK).await;
+            runtime::sleep(LOOK).await;
         }
     }
 
     /// Runs the surveys of large shards that the core asks for, one at a time.
     pub(super) async fn survey_shards(self: Rc<Self>) {
         loop {
-            glommio::timer::sleep(LOOK).await;
+            runtime::sleep(LOOK).await;
             let estimate = |shard| self.load.borrow().sizes.get(&shard).map_or(0, |size| size.bytes);
             let next = self.core.borrow_mut().next_survey(estimate);
             let Some((replica, engine, mut survey)) = next else { continue };
             let size = loop {
                 let engine = engine.clone();
-                let (stepped, result, took) = glommio::executor()
-                    .spawn_blocking(move || {
-                        let begun = Instant::now();
-                        let result = survey.step(&*engine.0);
-                        (survey, result, begun.elapsed())
-                    })
-                    .await;
+                let (stepped, result, took) = runtime::spawn_blocking(move || {
+                    let begun = Instant::now();
+                    let result = survey.step(&*engine.0);
+                    (survey, result, begun.elapsed())
+                })
+                .await;
                 match result {
-                    Ok(None) => glommio::timer::sleep(SURVEY_REST.after(took)).await,
+                    Ok(None) => runtime::sleep(SURVEY_REST.after(took)).await,
                     // The replica may have been removed. The engine itself reports damage.
                     result => break result.ok().flatten(),
                 }

@@ -25,7 +25,7 @@ use net::frame::{Frame, FrameKind};
 use net::map::ClusterMap;
 use net::peer::{Purpose, StoreInfo};
 use net::protocol::ErrorCode;
-use net::transport::{Connection, FrameReader, FrameSender};
+use net::transport::{Connection, FrameReader, FrameSender, runtime};
 use serde::{Deserialize, Serialize};
 
 use super::clients::report;
@@ -177,9 +177,7 @@ pub fn receive(config: &Arc<Config>, own: &DirStatus, ports: &Listeners, missing
         let (missing, senders) = (RefCell::new(missing), RefCell::default());
         let inbox = Rc::new(Inbox { config, store, pending, missing, senders });
         // These tasks end with the executor.
-        sockets
-            .into_iter()
-            .for_each(|socket| _ = glommio::spawn_local(inbox.clone().listen(socket)).detach());
+        sockets.into_iter().for_each(|socket| _ = runtime::spawn(inbox.clone().listen(socket)).detach());
         let mut logged_at: Option<Instant> = None;
         loop {
             let nodes = BTreeSet::from_iter(inbox.missing.borrow().iter().map(|(name, _)| name.donor));
@@ -212,7 +210,7 @@ struct Inbox {
 
 impl Inbox {
     async fn listen(self: Rc<Self>, socket: TcpListener) {
-        let admit = |connection| _ = glommio::spawn_local(self.clone().answer(connection)).detach();
+        let admit = |connection| _ = runtime::spawn(self.clone().answer(connection)).detach();
         listeners::accept_each(socket, &self.config, PEER_HELLO_BYTES_MAX, admit).await;
     }
 

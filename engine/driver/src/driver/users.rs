@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use net::map::META_SHARD;
 use net::protocol::{Answer, ClusterOp, Op, Refusal};
+use net::transport::runtime;
 
 use super::gateway::{Gateway, GatewayError, Mode, OVERLOADED};
 use super::{Driver, executor};
@@ -72,7 +73,7 @@ impl Driver {
         let (validity, limit) =
             (guard.validity(), Duration::from_millis(self.config.limits.request_timeout_ms));
         while validity.is_some() && begun.elapsed() < limit {
-            glommio::timer::sleep(Duration::from_millis(LOOK_MS)).await;
+            runtime::sleep(Duration::from_millis(LOOK_MS)).await;
             if self.turns_clients_away() {
                 return Err(Refusal::Unavailable { why: HAS_LEFT.to_owned() });
             }
@@ -100,7 +101,7 @@ impl Driver {
                     watch.on_answer(account.epoch);
                 }
             }
-            glommio::timer::sleep(Duration::from_millis(pause_ms)).await;
+            runtime::sleep(Duration::from_millis(pause_ms)).await;
         }
     }
 

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use net::protocol::Reply;
 use net::transport::readiness::Notifier;
+use net::transport::runtime;
 use smallvec::SmallVec;
 
 use super::Driver;
@@ -291,6 +292,9 @@ fn push_plain(classes: &mut [Class; 2], mut task: ReadTask, bytes: usize) {
 impl Driver {
     /// Creates the ring, and starts a turn whenever it has completions.
     pub(super) async fn watch_ring(self: Rc<Self>) {
+        if runtime::is_tokio() {
+            return;
+        }
         let opened = self.reads.borrow_mut().open_ring();
         let Ok(mut notifier) = opened.and_then(Notifier::watch).inspect_err(|error| {
             self.reads.borrow_mut().ring = None;

@@ -9,6 +9,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use net::transport::runtime;
+
 use super::http::requests::Requests;
 use super::http::socket as http_socket;
 use super::redis::{Registry, socket as redis_socket};
@@ -67,7 +69,7 @@ impl Frontends {
             {
                 serving.registry.open_one_shard(address);
             }
-            glommio::spawn_local(accept(serving.clone(), service, listener)).detach();
+            runtime::spawn(accept(serving.clone(), service, listener)).detach();
         }
         Box::new(move |visitor, slot| serving.serve(visitor, slot))
     }
@@ -81,14 +83,14 @@ impl Serving {
         let redis = || self.redis.get_or_init(new).clone();
         match visitor {
             Visitor::New(Service::Http, fd) => {
-                glommio::spawn_local(http_socket::serve(gateway(), self.http.clone(), fd, slot))
+                runtime::spawn(http_socket::serve(gateway(), self.http.clone(), fd, slot))
             }
             Visitor::New(Service::Redis(port), fd) => {
                 let (gateway, redis) = (gateway(), redis());
                 if gateway.guard().is_confirmed() {
-                    glommio::spawn_local(redis_socket::serve(redis, port, fd, slot))
+                    runtime::spawn(redis_socket::serve(redis, port, fd, slot))
                 } else {
-                    glommio::spawn_local(async move {
+                    runtime::spawn(async move {
                         match gateway.wait_for_confirmed_users().await {
                             true => redis_socket::serve(redis, port, fd, slot).await,
                             false => refuse(fd, &format!("LOADING {STARTING}")),
@@ -96,7 +98,7 @@ impl Serving {
                     })
                 }
             }
-            Visitor::Moving(packed) => glommio::spawn_local(redis_socket::resume(redis(), packed, slot)),
+            Visitor::Moving(packed) => runtime::spawn(redis_socket::resume(redis(), packed, slot)),
         }
         .detach();
     }

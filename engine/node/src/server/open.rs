@@ -10,14 +10,15 @@ use std::error::Error;
 use std::io;
 
 use net::map::{ClusterMap, ShardInfo};
+use net::transport::runtime;
 use raft::{Index, Term};
-use wal::disk::RealDisk;
+use wal::disk::{Io, RealDisk};
 use wal::{Recovered, Remains, StreamState, Wal};
 
 use super::waits::DISK;
 use super::{CoreSetup, ServeError, random_seed};
 use crate::cluster::{placement, replica_id};
-use crate::convert;
+use crate::config::WalIo;
 use crate::core::ReplicaSeed;
 use crate::data_dir::damage::{self, Remedy, Triage, stream_of};
 use crate::data_dir::kept_log::Segments;
@@ -65,6 +66,15 @@ impl Replicas {
 }
 
 impl CoreSetup {
+    /// Returns the way in which the executor of this thread writes its log.
+    fn wal_io(&self) -> Io {
+        match self.config.wal.io {
+            WalIo::Direct if runtime::is_tokio() => Io::DirectOnThread,
+            WalIo::Direct => Io::Direct,
+            WalIo::Buffered => Io::Buffered,
+        }
+    }
+
     /// Recovers the log and opens the replicas. When it returns, the streams of all replicas are durable.
     pub(super) async fn open(&self) -> Result<Opened, ServeError> {
         let core = self.mesh.core;
@@ -72,8 +82,7 @@ impl CoreSetup {
         let log = self.data.wal(core);
         let step = self.waits.begin(format!("reading the log in {}", log.display()), DISK);
         let replaces_lost = self.examine_log()?;
-        let io = convert::wal_io(self.config.wal.io);
-        let (disk, mut recovered) = RealDisk::open(&log, &self.wal_config(), io)
+        let (disk, mut recovered) = RealDisk::open(&log, &self.wal_config(), self.wal_io())
             .await
             .map_err(|source| ServeError::Wal { core, source })?;
         let segments = Segments::of(&log, &recovered).map_err(begin)?;

@@ -100,7 +100,6 @@ impl Target {
     /// lost, and it needs no backup. With fewer nodes, it may merely be late, and the others need it.
     pub fn check_plan_is_unused(&self, map: &ClusterMap, timeline: Timeline) -> Result<(), RestoreError> {
         let own = placement::own_entry(&self.config, 0);
-        // A restore also works where io_uring is forbidden.
         let running = join::running(self.config.clone().into(), own, map).unwrap_or_default();
         let runs = |node: &&u64| running.contains(&(**node, Running::WithData(timeline)));
         let mut founders = map.shards.iter().map(|shard| &shard.plan.founders);

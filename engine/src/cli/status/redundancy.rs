@@ -88,6 +88,8 @@ impl Report {
                     "node {id} has answered {errors} Redis commands with CROSSSLOT; {CROSS_SLOT_REMEDY}"
                 ));
             }
+            let io_advice = status.iter().filter_map(|status| status["io_advice"].as_str());
+            advice.extend(io_advice.map(|text| format!("node {id} {text}")));
             let oversized = status.iter().filter_map(|status| status["oversized"].as_array()).flatten();
             advice.extend(oversized.filter_map(|shard| {
                 let (id, why) = (field(shard, "shard"), self.split_obstacle(shard)?);

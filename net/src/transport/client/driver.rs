@@ -1,4 +1,4 @@
-//! Drives a client's [`State`] on glommio.
+//! Drives a client's [`State`] on the [executor of its thread](crate::transport::runtime).
 //!
 //! Each connection has one task that reads and one that writes (see `connection`); one more task runs the
 //! timer. Futures of requests are woken one by one; nothing is allocated per request here in steady state.
@@ -15,10 +15,10 @@ use crate::transport::attempts::first_connected;
 use crate::transport::drive::{Drive, after_replies, run_timer};
 use crate::transport::link::{self, LinkError};
 use crate::transport::names::resolve_with;
+use crate::transport::runtime::{sleep, spawn};
 use crate::transport::state::{Action, Dial, Queue, State};
 use crate::transport::{Connection, ConnectionConfig, FrameReader, FrameSender};
 use crate::types::Nanos;
-use glommio::timer::sleep;
 use std::cell::RefCell;
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -96,7 +96,7 @@ impl Driver {
             frame_bytes_max,
             started: Instant::now(),
         });
-        glommio::spawn_local(run_timer(Rc::clone(&driver), sleep)).detach();
+        spawn(run_timer(Rc::clone(&driver), sleep)).detach();
         Ok(driver)
     }
 
@@ -107,7 +107,7 @@ impl Driver {
             match action {
                 Action::Dial(dial) => {
                     self.state.borrow_mut().add_link(dial.id, None);
-                    glommio::spawn_local(Rc::clone(self).run_link(dial)).detach();
+                    spawn(Rc::clone(self).run_link(dial)).detach();
                 }
                 Action::Wake(waker) => waker.wake(),
             }

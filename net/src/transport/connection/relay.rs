@@ -10,12 +10,12 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_lite::future::{or, poll_fn};
-use glommio::timer::sleep;
 
 use super::{Connection, ConnectionConfig, Shared};
 use crate::transport::attempts::first_connected;
 use crate::transport::link::LinkError;
 use crate::transport::names::resolve;
+use crate::transport::runtime::{sleep, yield_if_needed};
 
 /// Limit on the bytes that a relay holds for one direction of a connection.
 const PIECE_BYTES_MAX: usize = 64 << 10;
@@ -62,7 +62,7 @@ async fn copy(from: &Shared, to: &Shared) -> io::Result<()> {
         if !rest.is_empty() {
             to.send_all(&mut [IoSlice::new(&rest)]).await?;
         }
-        glommio::executor().yield_if_needed().await;
+        yield_if_needed().await;
     }
     to.shutdown(Shutdown::Write);
     sleep(LINGER).await;

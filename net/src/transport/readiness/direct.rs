@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use glommio::timer::Timer;
 
 use super::Poller;
+use crate::transport::runtime;
 
 /// Limit on a wait, in preemption periods, in case the preemption timer has expired just before it. A shorter limit would
 /// often be the CPU's next timer, which is expensive to set.
@@ -25,7 +26,7 @@ const WAIT_PERIODS: u32 = 3;
 /// apart, and `is_allowed` returns true. `preempt` must be the executor's preemption period: its timers and its own I/O are
 /// late by up to that time meanwhile. No other task may read the executor's statistics, because that resets them.
 ///
-/// When the work of an event is done, it polls for the next event for `spin` before it blocks.
+/// When the work of an event is done, it polls for the next event for `spin` before it blocks. On tokio, it does only that.
 ///
 /// # Errors
 /// Those of epoll_create(2). Otherwise it never returns.
@@ -35,6 +36,9 @@ pub async fn wait_directly(
     is_allowed: impl Fn() -> bool,
 ) -> io::Result<()> {
     let poller = Poller::current()?;
+    if runtime::is_tokio() {
+        return spin_on_tokio(&poller, spin).await;
+    }
     let (mut active_at, mut _alarm) = (Instant::now(), alarm(preempt));
     loop {
         next_activity(&poller).await;
@@ -56,6 +60,20 @@ pub async fn wait_directly(
             }
         }
     }
+}
+
+async fn spin_on_tokio(poller: &Poller, spin: Duration) -> io::Result<()> {
+    while !spin.is_zero() {
+        next_activity(poller).await;
+        let mut active_at = Instant::now();
+        while active_at.elapsed() < spin {
+            tokio::task::yield_now().await;
+            if poller.dispatch(Duration::ZERO) {
+                active_at = Instant::now();
+            }
+        }
+    }
+    std::future::pending().await
 }
 
 async fn next_activity(poller: &Poller) {

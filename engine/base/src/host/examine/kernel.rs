@@ -5,8 +5,6 @@ use std::fs;
 
 use super::Finding;
 
-/// Minimum version for the io_uring runtime.
-const NEEDED: (u32, u32) = (5, 8);
 /// The oldest version that `tools/verify/kernels` tests.
 const TESTED: (u32, u32) = (5, 10);
 /// From this version on, rings do not count towards the limit on locked memory.
@@ -31,13 +29,6 @@ fn judge_version(release: &str) -> Finding {
         return Finding::unknown("kernel", release);
     };
     let found = format!("Linux {release}");
-    if (major, minor) < NEEDED {
-        return Finding::fault(
-            "kernel",
-            found,
-            "install Linux 5.8 or newer, which has the required io_uring features",
-        );
-    }
     if (major, minor) < TESTED {
         return Finding::advice(
             "kernel",
@@ -161,7 +152,7 @@ fn waiting_connections(value: &str) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict::{Advice, Fault, Good, Unknown};
+    use super::super::Verdict::{Advice, Good, Unknown};
     use super::*;
 
     #[test]
@@ -170,8 +161,7 @@ mod tests {
             ("6.18.5-generic", Good),
             ("5.12.0", Good),
             ("5.10.0-28-amd64", Advice),
-            ("5.7.19", Fault),
-            ("4.19.0", Fault),
+            ("4.19.0", Advice),
             ("10.0.1", Good),
             ("unknown", Unknown),
         ] {

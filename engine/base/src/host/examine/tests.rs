@@ -64,7 +64,7 @@ fn the_ports_of_a_running_node_are_no_fault_unless_they_are_exposed() {
 fn missing_features_of_the_host_are_reported() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut config = config(folder.path());
-    assert_eq!(locked_memory(1, 64, false).verdict, Verdict::Fault);
+    assert_eq!(locked_memory(1, 64, false).verdict, Verdict::Advice);
     assert_eq!([false, true].map(|it| locked_memory(17, 8192, it).verdict), [Verdict::Advice, Verdict::Good]);
     assert_eq!(locked_memory(4, 4096, false).verdict, Verdict::Advice);
     assert_eq!(locked_memory(4, 1 << 20, false).verdict, Verdict::Good);

@@ -27,6 +27,9 @@ pub struct Queue<R> {
 impl<R> Queue<R> {
     /// Creates a queue for `depth` requests.
     pub fn new(depth: u32) -> io::Result<Queue<R>> {
+        if crate::host::uring::obstacle().is_some() {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
         // The cooperative mode saves an interrupt per completion. Linux has it from version 5.19 on.
         let uring = IoUring::builder().setup_coop_taskrun().build(depth).or_else(|_| IoUring::new(depth))?;
         // A seccomp profile may allow the creation of a ring, but not its use.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use net::protocol::{Answer, Op, Oversize, PROGRAM_ARGS_MAX, Refusal, SessionStamp};
 use net::slot::slot_of;
 use net::transport::client::Target;
+use net::transport::runtime;
 use net::{Client, ClientConfig, ClientError, ConnectError};
 
 use super::{Gateway, GatewayError, OVERLOADED, State};
@@ -179,7 +180,7 @@ impl Gateway {
         let dialing = Rc::new(Dialing::default());
         *self.driver.calls.clients[purpose as usize].borrow_mut() = Some(dialing.clone());
         let (driver, waited_for) = (self.driver.clone(), dialing.clone());
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             let config = purpose.adjust(client_config(&driver));
             let result =
                 Client::connect_with_detours(config, driver.cluster_identity(), Some(driver.peers.clone()))

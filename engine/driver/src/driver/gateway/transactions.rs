@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use flume::Sender;
 use net::credentials::random_bytes;
 use net::protocol::{Access, Answer, Op, Program, Refusal, Reply, Request, WriteConsistency};
+use net::transport::runtime;
 
 use super::forward::PATIENCE;
 use super::{Call, Gateway, GatewayError, Mode, Receipts, State, needs_patience};
@@ -83,9 +84,9 @@ struct Terms {
 impl Gateway {
     /// Runs a client's request with the directive `RINGKV.TRANSACTION`, and sends its answer later.
     pub(in crate::driver) fn answer_transaction(self, origin: Origin, request: Request) {
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             // A new task runs at once, and the connection has not counted the request yet.
-            glommio::executor().yield_now().await;
+            runtime::yield_now().await;
             let result = match request.op.is_write() {
                 true => result_of(self.call(Mode::Proxy, request.namespace, request.shard, request.op).await),
                 false => Err(Refusal::Invalid {
@@ -194,7 +195,7 @@ impl Gateway {
         lines.entry(shards.clone()).or_default().push(member);
         drop(lines);
         if is_new {
-            glommio::spawn_local(self.clone().serve_line(shards)).detach();
+            runtime::spawn(self.clone().serve_line(shards)).detach();
         }
     }
 
@@ -217,9 +218,9 @@ impl Gateway {
                 Vec::from_iter(waiting.drain(..count))
             };
             let (turn, is_over) = flume::bounded::<()>(0);
-            glommio::spawn_local(self.clone().attempt(members, Some(turn))).detach();
+            runtime::spawn(self.clone().attempt(members, Some(turn))).detach();
             // Nothing is ever sent: the channel closes when the clients have their answers.
-            let _ = glommio::timer::timeout(LINE_WAIT_MAX, async { Ok(is_over.recv_async().await) }).await;
+            runtime::within(LINE_WAIT_MAX, is_over.recv_async()).await;
         }
     }
 
@@ -284,7 +285,7 @@ impl Gateway {
     fn attempt_alone(&self, member: Member) {
         let attempt: std::pin::Pin<Box<dyn Future<Output = ()>>> =
             Box::pin(self.clone().attempt(vec![member], None));
-        glommio::spawn_local(attempt).detach();
+        runtime::spawn(attempt).detach();
     }
 
     /// Ends an attempt whose coordinator seems dead, unless that is under way.
@@ -295,9 +296,9 @@ impl Gateway {
             return;
         }
         drop(resolving);
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             // A new task runs at once, and the core is still in its turn.
-            glommio::executor().yield_now().await;
+            runtime::yield_now().await;
             let terms = Terms { shard: 0, deadline: Instant::now(), is_patient: false, awaits_finish: false };
             self.coordinate(coordinator, terms, None, drop).await;
             self.driver.calls.transactions.resolving.borrow_mut().remove(&fingerprint);
@@ -359,7 +360,7 @@ impl Gateway {
             Entry::Occupied(others) => return others.into_mut().push(attempt),
             Entry::Vacant(first) => _ = first.insert(Vec::new()),
         }
-        glommio::timer::sleep(FORGET_PAUSE).await;
+        runtime::sleep(FORGET_PAUSE).await;
         let others = finished.borrow_mut().remove(&shard).unwrap_or_default();
         let _ = self.send_step(forgetting(attempt, &others), shard, false).await;
     }
@@ -387,7 +388,7 @@ fn has_committed(outcome: &Outcome) -> bool {
 }
 
 async fn wait_for_map(pause: &mut Duration) {
-    glommio::timer::sleep(*pause).await;
+    runtime::sleep(*pause).await;
     *pause = MAP_PAUSE_MAX.min(*pause * 2);
 }
 

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use net::credentials::random_bytes;
 use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
+use net::transport::runtime;
 
 use super::{Bell, Hub, Names, Topic};
 use crate::driver::gateway::Gateway;
@@ -172,17 +173,17 @@ impl Hub {
 
 impl Driver {
     /// Starts to report this node's subscriptions to another node, until the task is dropped.
-    pub(super) fn report_subscriptions(self: &Rc<Self>, node: u64) -> glommio::Task<()> {
+    pub(super) fn report_subscriptions(self: &Rc<Self>, node: u64) -> runtime::Task<()> {
         let (driver, peer) = (self.clone(), Peer::default());
         let (hub, bell) = (self.mesh.node.messages.clone(), peer.bell.clone());
         hub.write().peers.insert(node, peer);
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             while let Some((args, version)) = hub.report(driver.config.node.id, node) {
                 let is_accepted =
                     executor::within(ANSWER_MAX, driver.send_report(node, args)).await.flatten();
                 hub.on_answer(node, is_accepted, version);
                 match (is_accepted, version) {
-                    (None, _) => glommio::timer::sleep(RETRY_PAUSE).await,
+                    (None, _) => runtime::sleep(RETRY_PAUSE).await,
                     (Some(true), Some(_)) => drop(executor::within(HEARTBEAT, bell.rung()).await),
                     _ => {}
                 }

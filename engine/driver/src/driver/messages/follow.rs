@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
 use net::resp::{Value, decode_value};
+use net::transport::runtime;
 
 use super::notifications::Notifier;
 use super::{Bell, Hub, Mailbox};
@@ -59,11 +60,11 @@ enum Fetched {
 #[derive(Default)]
 struct Tasks {
     /// By the first slot of the shard.
-    shards: BTreeMap<u16, (Rc<Cursor>, glommio::Task<()>)>,
-    nodes: BTreeMap<u64, glommio::Task<()>>,
+    shards: BTreeMap<u16, (Rc<Cursor>, runtime::Task<()>)>,
+    nodes: BTreeMap<u64, runtime::Task<()>>,
     notifier: Option<Notifier>,
     /// Serves [`Hub::caught_up`].
-    catching_up: Option<glommio::Task<()>>,
+    catching_up: Option<runtime::Task<()>>,
 }
 
 impl Driver {
@@ -139,7 +140,7 @@ impl Driver {
                 after,
                 moved: Bell::default(),
             });
-            let task = glommio::spawn_local(cursor.clone().follow(parent));
+            let task = runtime::spawn(cursor.clone().follow(parent));
             tasks.shards.insert(slot, (cursor, task));
         }
         let flags = Flags(settings::NOTIFICATIONS.get(&map).unwrap_or(0));
@@ -148,7 +149,7 @@ impl Driver {
         }
         let cursors = tasks.shards.values().map(|(cursor, _)| cursor.clone()).collect();
         let notified = tasks.notifier.as_ref().expect("it has just started").waiter();
-        tasks.catching_up = Some(glommio::spawn_local(catch_up(hub.clone(), cursors, notified)));
+        tasks.catching_up = Some(runtime::spawn(catch_up(hub.clone(), cursors, notified)));
         tasks.nodes.retain(|id, _| map.node(*id).is_some());
         hub.write().peers.retain(|id, _| map.node(*id).is_some());
         for node in map.nodes.iter().filter(|node| node.id != self.config.node.id) {
@@ -206,7 +207,7 @@ impl Cursor {
                     }
                     for message in &messages {
                         self.hub().deliver(message);
-                        glommio::executor().yield_if_needed().await;
+                        runtime::yield_if_needed().await;
                     }
                     self.after.set(Some(through));
                     self.moved.ring();
@@ -261,7 +262,7 @@ impl Cursor {
             {
                 return fetched;
             }
-            glommio::timer::sleep(RETRY_PAUSE).await;
+            runtime::sleep(RETRY_PAUSE).await;
         }
     }
 }

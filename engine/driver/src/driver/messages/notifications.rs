@@ -16,6 +16,7 @@ use net::keys::changes::{Changes, Event, Filter, Mark, Poll};
 use net::keys::watch::Start;
 use net::keys::{Database, Item};
 use net::transport::keys::{Caller, Watcher};
+use net::transport::runtime;
 
 use super::progress::Progress;
 use super::{Hub, Topic};
@@ -52,7 +53,7 @@ pub(super) struct Notifier {
     progress: Arc<Progress>,
     /// Dropping only this lets the task return how far it has published; nothing if its flags are off.
     _running: flume::Sender<()>,
-    task: glommio::Task<Marks>,
+    task: runtime::Task<Marks>,
 }
 
 impl Notifier {
@@ -62,7 +63,7 @@ impl Notifier {
         let (earlier, on_ready) = (earlier.map(|it| (it.flags, it.task)), is_ready.clone());
         let progress = Arc::<Progress>::default();
         let shared = (gateway.clone(), progress.clone());
-        let task = glommio::spawn_local(async move {
+        let task = runtime::spawn(async move {
             let (gateway, progress) = shared;
             let (earlier_flags, reached) = match earlier {
                 Some((flags, task)) => (flags, task.await),
@@ -120,7 +121,7 @@ async fn watch(gateway: &Gateway, flags: Flags) -> Watcher<Gateway> {
     loop {
         match Watcher::start(gateway.clone(), Database::default(), filter_of(flags), &Start::Now).await {
             Ok(watcher) => return watcher,
-            Err(_) => glommio::timer::sleep(RETRY_PAUSE).await,
+            Err(_) => runtime::sleep(RETRY_PAUSE).await,
         }
     }
 }
@@ -139,13 +140,13 @@ async fn catch_up(gateway: &Gateway, flags: Flags, mut reached: Marks, ends: &Ma
             Some(Changes::Found { events, next, split }) if next > mark => {
                 for item in events.iter().filter_map(Event::item).take_while(|item| item.version <= end) {
                     publish(gateway, flags, item);
-                    glommio::executor().yield_if_needed().await;
+                    runtime::yield_if_needed().await;
                 }
                 reached.extend([slot].into_iter().chain(split).map(|slot| (slot, next)));
             }
             _ => {
                 reached.insert(slot, mark);
-                glommio::timer::sleep(RETRY_PAUSE).await;
+                runtime::sleep(RETRY_PAUSE).await;
             }
         }
     }
@@ -166,12 +167,12 @@ async fn follow(
         while let Some(event) = watcher.watch.next_event() {
             if let Event::Put(item) = event {
                 publish(gateway, flags, &item);
-                glommio::executor().yield_if_needed().await;
+                runtime::yield_if_needed().await;
             } else if event == Event::Reset {
                 // A client that subscribes again must not fall into the same gap.
                 while !watcher.watch.is_located() {
                     if watcher.step().await.is_err() {
-                        glommio::timer::sleep(RETRY_PAUSE).await;
+                        runtime::sleep(RETRY_PAUSE).await;
                     }
                 }
                 close_subscribers(gateway);
@@ -180,7 +181,7 @@ async fn follow(
         progress.set(watcher.watch.marks());
         match stop.as_mut().or(async { Some(watcher.step().await) }).await {
             Some(Ok(())) => {}
-            Some(Err(_)) => glommio::timer::sleep(RETRY_PAUSE).await,
+            Some(Err(_)) => runtime::sleep(RETRY_PAUSE).await,
             None => break,
         }
     }

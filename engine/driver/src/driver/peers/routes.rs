@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_lite::future::BoxedLocal;
 use net::peer::{Purpose, RelayTarget};
 use net::transport::client::Detours;
-use net::transport::{Connection, ConnectionConfig};
+use net::transport::{Connection, ConnectionConfig, runtime};
 
 use super::Peers;
 use crate::cluster::routes::{Link, Probe, TICK_MS, Way};
@@ -37,7 +37,7 @@ impl Driver {
                     .for_each(|it| self.reroute(it));
                 self.inbox.push(Event::Links(links));
             }
-            glommio::timer::sleep(Duration::from_millis(TICK_MS)).await;
+            runtime::sleep(Duration::from_millis(TICK_MS)).await;
         }
     }
 
@@ -89,7 +89,7 @@ impl Peers {
             Vec::from_iter(map.nodes.iter().map(|node| node.id).filter(|id| is_member && *id != own));
         let probes = lock(&self.routes).tick(&others, self.config.raft.heartbeat_ms);
         for probe in probes {
-            glommio::spawn_local(self.clone().run_round(probe)).detach();
+            runtime::spawn(self.clone().run_round(probe)).detach();
         }
     }
 

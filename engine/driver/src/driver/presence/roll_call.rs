@@ -24,7 +24,7 @@ use net::frame::FrameKind;
 use net::map::{ClusterMap, NodeInfo};
 use net::peer::{PeerHello, PeerHelloReply, Run, StoreInfo};
 use net::protocol::ErrorCode;
-use net::transport::{Connection, FrameReader, FrameSender};
+use net::transport::{Connection, FrameReader, FrameSender, runtime};
 
 use crate::cluster::level::{FLOOR, Level};
 use crate::cluster::removed;
@@ -84,7 +84,7 @@ impl Caller {
 
     async fn answer_to(&self, theirs: &Card) -> Card {
         let (dir, node, sole) = (self.config.node.data_dir.clone(), theirs.node, &theirs.sole);
-        let read = || glommio::executor().spawn_blocking(move || Rosters::read(&dir));
+        let read = || runtime::spawn_blocking(move || Rosters::read(&dir));
         let has_later_voters = !sole.is_empty()
             && (self.rosters.have_later_voters(node, sole) || read().await.have_later_voters(node, sole));
         Card { has_later_voters, ..self.card_for(node) }
@@ -289,7 +289,7 @@ impl Reception {
     pub fn open(self, listeners: Vec<TcpListener>) -> Rc<Reception> {
         let reception = Rc::new(self);
         for listener in listeners {
-            glommio::spawn_local(reception.clone().accept(listener)).detach();
+            runtime::spawn(reception.clone().accept(listener)).detach();
         }
         reception
     }
@@ -318,7 +318,7 @@ impl Reception {
         let pending = Rc::new(PendingConnections::new(listeners::PENDING_MAX));
         let hear = |connection: Connection| {
             let (reception, pending) = (self.clone(), pending.clone());
-            glommio::spawn_local(async move { pending.hear(reception.hear(connection)).await }).detach();
+            runtime::spawn(async move { pending.hear(reception.hear(connection)).await }).detach();
         };
         listeners::accept_each(listener, &self.config, PEER_HELLO_BYTES_MAX, hear).await;
     }
@@ -382,7 +382,7 @@ impl Driver {
             let others = map.nodes.iter().filter(|node| node.id != own && is_member);
             for node in others.filter(|node| !self.peers.is_alive(node.id)) {
                 if self.peers.roll_call.calling.borrow_mut().insert(node.id) {
-                    glommio::spawn_local(self.clone().call(node.clone())).detach();
+                    runtime::spawn(self.clone().call(node.clone())).detach();
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The HTTP port: hyper on glommio's sockets.
+//! The HTTP port: hyper on the executor's sockets.
 //!
 //! ```text
 //!   stream    a socket with hyper's traits, and the time limits for its client
@@ -37,6 +37,7 @@ use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response};
+use net::transport::runtime;
 
 mod authorize;
 mod events;
@@ -111,7 +112,7 @@ impl HttpServer {
     /// Checks the connections until there are none left.
     async fn watch(self: Rc<Self>, gateway: Gateway) {
         while !self.open.borrow().is_empty() {
-            glommio::timer::sleep(LOOK).await;
+            runtime::sleep(LOOK).await;
             let now = Instant::now();
             let is_crowded = gateway.mesh().connections() > gateway.node_state().connections_max() / 4 * 3;
             let (idle_max, unused_max) = match is_crowded {
@@ -132,7 +133,7 @@ pub(crate) async fn serve(gateway: Gateway, server: Rc<HttpServer>, fd: OwnedFd,
     let Ok(line) = Line::new(fd, &gateway, for_probes).map(Rc::new) else { return };
     server.open.borrow_mut().push(Rc::downgrade(&line));
     if !server.is_watched.replace(true) {
-        glommio::spawn_local(server.clone().watch(gateway.clone())).detach();
+        runtime::spawn(server.clone().watch(gateway.clone())).detach();
     }
     if line.memory.account.run(pin!(serve_line(&gateway, &server, &line, for_probes))).await.is_none() {
         line.reset();

@@ -127,11 +127,12 @@ fn server(facts: &Facts) -> String {
     format!(
         "redis_version:{REDIS_VERSION}\r\nredis_mode:{mode}\r\nserver_name:ringkv\r\nserver_mode:{mode}\r\n\
          redis_git_sha1:00000000\r\nredis_git_dirty:0\r\nringkv_version:{}\r\nringkv_node:{}\r\nos:Linux\r\n\
-         arch_bits:64\r\nmultiplexing_api:io_uring\r\nprocess_id:{}\r\nrun_id:{}\r\n\
+         arch_bits:64\r\nmultiplexing_api:{}\r\nprocess_id:{}\r\nrun_id:{}\r\n\
          tcp_port:{}\r\nserver_time_usec:{}\r\n\
          uptime_in_seconds:{uptime}\r\nuptime_in_days:{}\r\nio_threads_active:{}\r\n",
         env!("CARGO_PKG_VERSION"),
         facts.node,
+        crate::host::uring::interface(),
         std::process::id(),
         *RUN_ID,
         facts.port,

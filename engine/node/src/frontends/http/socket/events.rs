@@ -12,6 +12,7 @@ use futures_lite::FutureExt;
 use net::keys::changes::Filter;
 use net::keys::watch::Start;
 use net::transport::keys::Watcher;
+use net::transport::runtime;
 
 use super::authorize::denied;
 use super::memory::Memory;
@@ -37,7 +38,7 @@ const POLL_BYTES: usize = 1 << 10;
 /// The pieces of a body that has no end. Dropping it ends the watch.
 pub(super) struct Events {
     pub pieces: RecvStream<'static, Bytes>,
-    _task: glommio::Task<()>,
+    _task: runtime::Task<()>,
 }
 
 /// Starts a watch. Returns the head of the reply with the first piece, and the later ones.
@@ -56,7 +57,7 @@ pub(super) async fn open(
     let reply = Reply::new(200, CONTENT_TYPE, start).with("x-accel-buffering", "no");
     let (sender, pieces) = flume::bounded(0);
     let source = Source { gateway, watcher, filter, namespace: database.namespace, caller, memory };
-    Ok((reply, Events { pieces: pieces.into_stream(), _task: glommio::spawn_local(source.run(sender)) }))
+    Ok((reply, Events { pieces: pieces.into_stream(), _task: runtime::spawn(source.run(sender)) }))
 }
 
 struct Source {
@@ -109,7 +110,7 @@ impl Source {
                 }
             }
             last_sent = Instant::now();
-            glommio::executor().yield_if_needed().await;
+            runtime::yield_if_needed().await;
         }
         Ok(())
     }

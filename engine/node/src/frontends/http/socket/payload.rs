@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_lite::StreamExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use net::transport::runtime;
 
 use super::events::Events;
 use super::memory::Memory;
@@ -121,12 +122,12 @@ pub(super) async fn pass_over(mut body: Incoming, is_expected: bool, bytes_max: 
             let length = length.and_then(|length| u64::try_from(length).ok());
             match length.and_then(|length| left.checked_sub(length)) {
                 Some(rest) => left = rest,
-                None => return Ok(false),
+                None => return false,
             }
         }
-        Ok(true)
+        true
     };
-    glommio::timer::timeout(BODY_MAX, whole).await.unwrap_or(false)
+    runtime::within(BODY_MAX, whole).await.unwrap_or(false)
 }
 
 /// The body of an answer.

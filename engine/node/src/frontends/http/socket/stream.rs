@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use hyper::rt::{Read, ReadBufCursor, Write};
 use net::credentials::{Subject, tls};
-use net::transport::{Detached, Socket};
+use net::transport::{Detached, Socket, runtime};
 
 use super::memory::Memory;
 use crate::access::{Caller, audit};
@@ -163,9 +163,8 @@ impl Line {
                     Ok(count) => left = left.saturating_sub(count),
                 }
             }
-            Ok(())
         };
-        let _ = glommio::timer::timeout(LINGER_MAX, rest).await;
+        runtime::within(LINGER_MAX, rest).await;
     }
 
     fn shutdown(&self, how: Shutdown) {

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_lite::future::or;
 use net::protocol::{Access, Answer, Op, Program, ReadConsistency, Refusal, WriteConsistency};
 use net::resp::Value;
+use net::transport::runtime;
 
 use super::RedisServer;
 use super::answers::{failed, unexpected};
@@ -167,7 +168,7 @@ impl Blocked {
     /// Sends the read that removes a wait from its leader, if there is one.
     fn cancel(&mut self, block: &Block, cancellation: Option<Program>) {
         if let Some(program) = cancellation {
-            glommio::spawn_local(self.send(block, program, READ)).detach();
+            runtime::spawn(self.send(block, program, READ)).detach();
         }
     }
 
@@ -190,7 +191,7 @@ impl Blocked {
         let left = left.filter(|left| has_blocked && left.as_secs() < 3600);
         let timed_out = async {
             match left {
-                Some(left) => glommio::timer::sleep(left).await,
+                Some(left) => runtime::sleep(left).await,
                 None => std::future::pending().await,
             }
             Err(Interruption::Timeout)
@@ -228,7 +229,7 @@ fn is_wake_up(result: &CallResult) -> bool {
 async fn paced(call: Call, pause: Duration) -> CallResult {
     let result = call.await;
     if result.as_ref().is_err_and(may_pass) || is_split(&result) {
-        glommio::timer::sleep(pause).await;
+        runtime::sleep(pause).await;
     }
     result
 }

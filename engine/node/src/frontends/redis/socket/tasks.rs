@@ -21,6 +21,7 @@ use net::map::{META_SHARD, SlotRange};
 use net::protocol::{Answer, ClusterOp, Op, ReadConsistency, Refusal};
 use net::resp::Value;
 use net::slot::{SLOT_COUNT, slot_of};
+use net::transport::runtime;
 
 use super::answers::{failed, unexpected};
 use super::{RedisServer, wall_us};
@@ -98,7 +99,7 @@ pub(super) async fn run(
             unreachable!("the connection knows what it has written")
         }
         Task::Sleep { ms } => {
-            glommio::timer::sleep(Duration::from_millis(ms)).await;
+            runtime::sleep(Duration::from_millis(ms)).await;
             Ok(Value::OK)
         }
         Task::Script(task) => Ok(scripts::run(tasks.server, tasks.cluster, task).await),
@@ -298,7 +299,7 @@ impl Tasks {
     ) -> Result<u64, Value> {
         let count = |(shard, slots): (u32, SlotRange)| {
             let tasks = self.clone();
-            glommio::spawn_local(async move {
+            runtime::spawn(async move {
                 let mut sum = 0;
                 for slots in tasks.counted_parts(slots) {
                     match tasks.ask(namespace, shard, slots.first, Op::Count { slots, consistency }).await? {
@@ -496,7 +497,7 @@ impl Filter<'_> {
                 return is_match;
             }
             // A timer, because a task that only yields runs again before the executor looks for input.
-            glommio::timer::sleep(MATCH_PAUSE).await;
+            runtime::sleep(MATCH_PAUSE).await;
             self.steps_left = MATCH_STEPS_MAX;
         }
     }

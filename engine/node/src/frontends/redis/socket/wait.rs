@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use net::protocol::{AdminOp, Answer, Op, ShardDescription};
 use net::resp::Value;
+use net::transport::runtime;
 
 use super::RedisServer;
 use crate::driver::executor::within;
@@ -116,7 +117,7 @@ pub(super) async fn run(
                 None => number(count),
             };
         }
-        glommio::timer::sleep(left.map_or(pause, |left| left.min(pause))).await;
+        runtime::sleep(left.map_or(pause, |left| left.min(pause))).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
 }

@@ -6,10 +6,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use glommio::task::JoinHandle;
 use net::protocol::Program;
 use net::resp::{Value, Version};
 use net::slot::slot_of;
+use net::transport::runtime::{self, JoinHandle};
 
 use super::{Connection, Phase, RedisServer, Work, wall_us};
 use crate::blocking::{Block, Habit, Interruption, Spread, Waiter};
@@ -83,14 +83,14 @@ impl Connection {
             _memory: memory,
         };
         let task = if block.is_spread {
-            glommio::spawn_local(blocked.run_spread(Spread::new(block, wall_us(), &shard_of)))
+            runtime::spawn(blocked.run_spread(Spread::new(block, wall_us(), &shard_of)))
         } else {
             // Without a habit, the wait begins with the command itself, which resets its consumer's idle time.
             let ended = self.last_seen.as_ref().and_then(|it| it.ended);
             let has_paused =
                 block.spec.name == "xreadgroup" && ended.is_none_or(|it| it.elapsed() >= SEEN_PAUSE);
             let habit = if has_paused { Habit::default() } else { self.habit };
-            glommio::spawn_local(blocked.run(Waiter::new(block, habit, wall_us())))
+            runtime::spawn(blocked.run(Waiter::new(block, habit, wall_us())))
         };
         self.blocking = Some(Running { task: task.detach(), interruptions: sender });
         None

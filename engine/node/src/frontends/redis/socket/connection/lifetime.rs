@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use net::transport::Detached;
+use net::transport::{Detached, runtime};
 
 use super::moving::Packed;
 use super::{Connection, Node, Phase, READ_BYTES_MIN, RedisServer, Session, wall_us};
@@ -76,9 +76,9 @@ impl Connection {
             self.memory.set_anonymous(true);
             let login = poll_fn(|cx| match self.poll(cx) {
                 Poll::Pending if !self.session.is_authenticated() => Poll::Pending,
-                _ => Poll::Ready(Ok(())),
+                _ => Poll::Ready(()),
             });
-            if glommio::timer::timeout(LOGIN_TIMEOUT, login).await.is_err() {
+            if runtime::within(LOGIN_TIMEOUT, login).await.is_none() {
                 self.phase = Phase::Broken;
             }
             awaited.take_if(|_| self.session.is_authenticated());
@@ -92,7 +92,7 @@ impl Connection {
             return Ok(Some(core));
         }
         self.stop_waiting();
-        let ended = glommio::timer::timeout(CLOSE_TIMEOUT, async { Ok(self.end().await) }).await;
+        let ended = runtime::within(CLOSE_TIMEOUT, self.end()).await;
         drop(awaited);
         ended.unwrap_or(Ok(())).map(|()| None)
     }
@@ -121,7 +121,7 @@ impl Connection {
         if self.phase == Phase::Closing {
             let mut discarded = vec![0; READ_BYTES_MIN];
             while poll_fn(|cx| self.stream.poll_read(cx, &mut discarded)).await? > 0 {
-                glommio::executor().yield_if_needed().await;
+                runtime::yield_if_needed().await;
             }
         }
         Ok(())

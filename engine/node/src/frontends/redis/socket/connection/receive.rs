@@ -12,10 +12,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use glommio::timer::Timer;
 use net::credentials::tls;
 use net::resp::RequestDecoder;
 use net::transport::Socket;
+use net::transport::runtime::Timer;
 
 use super::{Connection, Phase, Queue, READ_BYTES_MIN, ROUNDS_MAX};
 use crate::frontends::redis::Node;

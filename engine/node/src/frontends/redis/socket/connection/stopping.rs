@@ -12,8 +12,8 @@ use std::pin::Pin;
 use std::task::Context;
 use std::time::Duration;
 
-use glommio::timer::Timer;
 use net::resp::Value;
+use net::transport::runtime::Timer;
 
 use super::{Action, Connection, Decided, Phase};
 use crate::frontends::redis::socket::answers::NOT_EXECUTED;

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use net::protocol::{Access, Answer, Op, Program, ProgramCommand, ReadConsistency};
 use net::resp::{Value, decode_value};
+use net::transport::runtime;
 
 use super::flush::{Pages, reply_of_all};
 use super::keyspace::rows_of;
@@ -78,7 +79,7 @@ impl Tasks {
         let count = |database| {
             let tasks = self.clone();
             // A replica that lags would miss the writes before `INFO`.
-            glommio::spawn_local(async move {
+            runtime::spawn(async move {
                 tasks.database_census(database, u64::MAX, ReadConsistency::Follower).await
             })
         };
@@ -93,9 +94,7 @@ impl Tasks {
         let pages = Rc::new(Pages::default());
         let flush = |database: u8| {
             let (tasks, pages, walk) = (self.clone(), Rc::clone(&pages), Walk::OneShard(Some(0)));
-            glommio::spawn_local(
-                async move { tasks.flush_walk(database, walk, database.into(), &pages).await },
-            )
+            runtime::spawn(async move { tasks.flush_walk(database, walk, database.into(), &pages).await })
         };
         let chosen = (0..NAMESPACES).filter(|database| only.is_none_or(|only| only == *database));
         reply_of_all(chosen.map(flush).collect()).await

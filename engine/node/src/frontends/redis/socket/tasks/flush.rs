@@ -15,6 +15,7 @@ use bytes::Bytes;
 use net::keys::list::List;
 use net::protocol::{Access, ReadConsistency, WriteConsistency};
 use net::resp::Value;
+use net::transport::runtime;
 
 use super::databases::{command, reply_of};
 use super::{PAGE_KEYS, Tasks, Walk, all_keys, unexpected};
@@ -48,7 +49,7 @@ impl Pages {
     /// Begins a page as soon as no other one is late.
     async fn wait_to_begin(&self, shard: u32) {
         while !self.begin(shard, Instant::now()) {
-            glommio::timer::sleep(WAIT_PAUSE).await;
+            runtime::sleep(WAIT_PAUSE).await;
         }
     }
 
@@ -77,7 +78,7 @@ impl Tasks {
         let (mut under_way, pages) = (Vec::new(), Rc::new(Pages::default()));
         for (shard, slots) in self.shards() {
             let (tasks, pages) = (self.clone(), Rc::clone(&pages));
-            under_way.push(glommio::spawn_local(async move {
+            under_way.push(runtime::spawn(async move {
                 let namespaces = match namespace {
                     Some(namespace) => vec![namespace],
                     None => tasks.used_namespaces(shard, slots).await?,

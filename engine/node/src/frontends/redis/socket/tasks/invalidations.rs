@@ -15,6 +15,7 @@ use net::keys::{Database, Item};
 use net::map::SlotRange;
 use net::resp::Value;
 use net::transport::keys::Watcher;
+use net::transport::runtime;
 
 use crate::driver::executor::{together, within};
 use crate::driver::gateway::Gateway;
@@ -49,7 +50,7 @@ pub(super) async fn follow(gateway: Gateway, registry: Arc<Registry>) {
         let leaders = leaders(&gateway);
         let blind = async {
             loop {
-                glommio::timer::sleep(TICK).await;
+                runtime::sleep(TICK).await;
                 table.drop_keys(None, &Notice::Lost);
                 if !table.has_clients() || self::leaders(&gateway) != leaders {
                     return None;
@@ -63,7 +64,7 @@ pub(super) async fn follow(gateway: Gateway, registry: Arc<Registry>) {
                 keep_up(&gateway, table, watcher, leaders).await;
                 table.progress.set([]);
             }
-            None => glommio::timer::sleep(TICK).await,
+            None => runtime::sleep(TICK).await,
         }
         table.drop_keys(None, &Notice::Lost);
     }
@@ -98,7 +99,7 @@ async fn keep_up(
                 return Stop::Ended;
             }
             while used.elapsed() < LINGER {
-                glommio::timer::sleep(TICK).await;
+                runtime::sleep(TICK).await;
                 used = if table.has_clients() { Instant::now() } else { used };
                 let now = leaders(gateway);
                 if now != known {
@@ -127,7 +128,7 @@ async fn pass_changes(table: &Table, watcher: &mut Watcher<Gateway>) -> Stop {
         while let Some(event) = watcher.watch.next_event() {
             let Event::Put(item) = event else { return Stop::Gap };
             pass_change(table, &marks, &item);
-            glommio::executor().yield_if_needed().await;
+            runtime::yield_if_needed().await;
         }
         table.progress.set(watcher.watch.marks());
     }

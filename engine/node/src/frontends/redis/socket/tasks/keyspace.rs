@@ -8,6 +8,7 @@ use net::map::SlotRange;
 use net::protocol::{Access, Answer, Op, Program, ReadConsistency, Refusal};
 use net::resp::{Value, decode_value};
 use net::slot::{SLOT_COUNT, slot_of};
+use net::transport::runtime;
 
 use super::{RedisServer, Tasks, failed};
 use crate::driver::gateway::GatewayError;
@@ -30,11 +31,11 @@ impl Tasks {
                 };
                 tasks.key_counts(space).end(keys);
             };
-            glommio::spawn_local(count).detach();
+            runtime::spawn(count).detach();
         }
         let begun = Instant::now();
         while counts.is_worth_waiting(begun.elapsed()) {
-            glommio::timer::sleep(CHECK_PAUSE).await;
+            runtime::sleep(CHECK_PAUSE).await;
         }
         let keys =
             counts.last().or_else(|| (space == Space::Sharded).then(|| self.estimate())).unwrap_or_default();
@@ -63,7 +64,7 @@ impl Tasks {
     async fn count_all(&self) -> Option<Censuses> {
         let count = |(shard, slots): (u32, SlotRange)| {
             let tasks = self.clone();
-            glommio::spawn_local(async move { tasks.count_shard(shard, slots).await })
+            runtime::spawn(async move { tasks.count_shard(shard, slots).await })
         };
         let counts: Vec<_> = self.shards().into_iter().map(count).collect();
         let mut keys = Censuses::default();

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use net::transport::runtime;
+
 use crate::cluster::settings::IDLE_TIMEOUT;
 use crate::driver::State;
 use crate::driver::gateway::Gateway;
@@ -17,7 +19,7 @@ pub(crate) fn follow_readiness(gateway: &Gateway, registry: &Arc<Registry>) {
         return;
     }
     let (for_tracking, shared) = (gateway.clone(), registry.clone());
-    glommio::spawn_local(async move {
+    runtime::spawn(async move {
         loop {
             shared.tracking.demand.rung().await;
             super::invalidations::follow(for_tracking.clone(), shared.clone()).await;
@@ -25,10 +27,10 @@ pub(crate) fn follow_readiness(gateway: &Gateway, registry: &Arc<Registry>) {
     })
     .detach();
     let (gateway, registry) = (gateway.clone(), registry.clone());
-    glommio::spawn_local(async move {
+    runtime::spawn(async move {
         let (mut expired, mut cross_slots) = (0, CrossSlots::default());
         for round in 0_u64.. {
-            glommio::timer::sleep(vitals::INTERVAL).await;
+            runtime::sleep(vitals::INTERVAL).await;
             if round % 4 == 0 {
                 registry.vitals.observe_traffic(gateway.uptime(), registry.all_bytes());
                 note_cross_slots(&gateway, &registry, &mut cross_slots);
