@@ -6,7 +6,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends clang libclang-
 WORKDIR /src
 # This includes .git, from which `--version` gets the commit.
 COPY . .
-# The training of tools/release/pgo needs io_uring, which `docker build` does not allow.
+# The training of tools/release/pgo should see io_uring, which `docker build` does not allow.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     tools/package --no-pgo --out /packages \
     && mkdir /staged \

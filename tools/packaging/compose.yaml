@@ -24,11 +24,6 @@ x-node: &node
   cap_drop: [ALL]
   security_opt:
     - no-new-privileges:true
-    # The default profile forbids io_uring.
-    - seccomp=./seccomp.json
-  ulimits:
-    memlock: -1
-    nofile: 65536
 
 # Only Redis and HTTP are published: their nodes forward requests. Clients of the binary protocol and of Redis Cluster connect
 # to every node by its name, so they must be in the network of these services.

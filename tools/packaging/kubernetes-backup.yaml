@@ -30,7 +30,6 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Unlike a node, the backup needs no io_uring.
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: backup

@@ -1,5 +1,5 @@
 # Three nodes without a login, which only pods with the label ringkv-client=true may reach; see docs/install.md.
-# Before you apply this file, set `image`, and copy seccomp.json to /var/lib/kubelet/seccomp/ringkv.json on every machine.
+# Before you apply this file, set `image`.
 # Then found the cluster, once: kubectl exec ringkv-0 -- ringkv found --data /var/lib/ringkv
 
 # Gives each node its name.
@@ -66,8 +66,7 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
-        # RuntimeDefault forbids io_uring.
-        seccompProfile: { type: Localhost, localhostProfile: ringkv.json }
+        seccompProfile: { type: RuntimeDefault }
       # The loss of a machine with two nodes would stop the cluster.
       affinity:
         podAntiAffinity:
