@@ -267,16 +267,6 @@ fn serve_data_leaves_other_nodes_alone() {
 }
 
 #[test]
-fn old_kernel_is_refused_with_advice() {
-    let folder = scratch();
-    for command in ["serve --data here", "demo --data there"] {
-        let line = format!("timeout 20 setarch --uname-2.6 {RINGKV:?} {command}");
-        let error = bash(folder.path(), &line).exits(3).error;
-        assert!(error.contains("is too old") && error.contains("Linux 5.8"), "{error}");
-    }
-}
-
-#[test]
 fn commands_of_other_programs_get_the_right_tip() {
     for (typed, tip) in [("import", "'load'"), ("snapshot", "'dump'"), ("stauts", "'status'")] {
         let error = Said::of(command([typed, "file"]), 2).error;

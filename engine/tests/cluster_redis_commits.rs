@@ -126,7 +126,8 @@ fn polls_write_nothing_and_miss_nothing() {
     for node in cluster.nodes().iter().take(2) {
         for address in [node.resp, node.resp_one_shard] {
             let [mut client, mut other] = [address; 2].map(Redis::connect);
-            other.ask_all(&["SET lock a", "XGROUP CREATE stream g $ MKSTREAM"]);
+            // The consumer of an earlier round could be due for its renewal at any moment.
+            other.ask_all(&["SET lock a", "DEL stream", "XGROUP CREATE stream g $ MKSTREAM"]);
             let polls = [
                 "RPOP jobs",
                 "XREADGROUP GROUP g c STREAMS stream >",
