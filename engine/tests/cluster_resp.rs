@@ -386,6 +386,8 @@ fn wait_returns_the_number_of_replicas_with_the_writes() {
     let mut gone = Redis::connect(cluster.node(leader).resp);
     gone.ask("SET k x");
     gone.send(&["WAIT 2 0"]);
+    // The count is that of the whole log, whose last entry may still be on its way to the running follower.
+    std::thread::sleep(Duration::from_millis(500));
     gone.stream.shutdown(Shutdown::Write).expect("an open socket");
     assert_eq!(gone.read(), Some(Value::Integer(1)));
     other.signal(Signal::Continue);
