@@ -383,13 +383,17 @@ fn wait_returns_the_number_of_replicas_with_the_writes() {
     let (count, took) = wait(&mut client, "WAIT 2 300");
     assert!(count == Value::Integer(1) && took >= Duration::from_millis(300), "{count:?} after {took:?}");
     // The node stops waiting if the client is gone.
-    let mut gone = Redis::connect(cluster.node(leader).resp);
-    gone.ask("SET k x");
-    gone.send(&["WAIT 2 0"]);
-    // The count is that of the whole log, whose last entry may still be on its way to the running follower.
-    std::thread::sleep(Duration::from_millis(500));
-    gone.stream.shutdown(Shutdown::Write).expect("an open socket");
-    assert_eq!(gone.read(), Some(Value::Integer(1)));
+    until("the running follower to have the whole log", Duration::from_secs(10), || {
+        let mut gone = Redis::connect(cluster.node(leader).resp);
+        gone.ask("SET k x");
+        gone.send(&["WAIT 2 0"]);
+        gone.stream.shutdown(Shutdown::Write).expect("an open socket");
+        match gone.read() {
+            Some(Value::Integer(1)) => Ok(()),
+            Some(Value::Integer(0)) => Err("the log's last entry is still on its way".to_owned()),
+            other => panic!("{other:?}"),
+        }
+    });
     other.signal(Signal::Continue);
     assert_eq!(client.ask("WAIT 2 0"), Value::Integer(2));
     let errors = ["WAIT x 0", "WAIT 1 x", "WAIT 1 -1"].map(|command| error_of(client.ask(command)));
