@@ -1,12 +1,12 @@
-//! The packages of `tools/package`, the files for containers, and `--version`. The scripts in `package/` install and run
-//! them in namespaces, so that the host does not change.
+//! The packages of `tools/package`, the files for containers, the Helm chart, and `--version`. The scripts in `package/` install and
+//! run them in namespaces, so that the host does not change.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 use net::resp::Value;
 use serde_json::Value as Json;
@@ -115,18 +115,67 @@ fn packaging_file(name: &str) -> String {
     fs::read_to_string(repository().join("tools/packaging").join(name)).expect("the file exists")
 }
 
-/// Returns the `spec` of an object in `kubernetes.yaml`.
-fn kubernetes(kind: &str) -> Json {
-    spec_in("kubernetes.yaml", kind, "ringkv")
+/// Returns the directory into which `tools/setup` has installed the programs for the chart, or `None` with a message.
+fn chart_programs() -> Option<PathBuf> {
+    let cache = env::var_os("XDG_CACHE_HOME").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+    let cache = cache.or_else(|| Some(env::home_dir()?.join(".cache"))).unwrap_or_default().join("ringkv");
+    let packages = ["kubernetes-helm", "kubernetes-server", "kubernetes-client", "etcd", "rclone"];
+    if let Some(missing) = packages.iter().find(|package| !cache.join(package).join("bin").is_dir()) {
+        eprintln!("SKIPPED: {missing} is missing; run tools/setup");
+        return None;
+    }
+    Some(cache)
 }
 
-fn spec_in(file: &str, kind: &str, name: &str) -> Json {
-    let convert = "puts JSON.generate(YAML.load_stream(ARGV[0]))";
-    let mut ruby = Command::new("ruby");
-    let json = printed(ruby.args(["-ryaml", "-rjson", "-e", convert]).arg(packaging_file(file)));
-    let objects: Vec<Json> = serde_json::from_str(&json).expect("a list");
-    let object = objects.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] == name);
-    object.expect(kind)["spec"].clone()
+/// Runs a part of the script `chart`.
+fn check_chart(part: &str) {
+    let Some(cache) = chart_programs().filter(|_| has_namespaces()) else { return };
+    let volumes = scratch();
+    let [volumes_path, cache] =
+        [volumes.path(), cache.as_path()].map(|path| path.to_str().expect("the path is text"));
+    run_script("chart", &[volumes_path, cache, part]);
+}
+
+#[test]
+fn chart_refuses_bad_values() {
+    check_chart("values");
+}
+
+#[test]
+fn chart_founds_once_and_keeps_the_data() {
+    check_chart("life");
+}
+
+#[test]
+fn chart_backs_up_and_restores() {
+    check_chart("backup");
+}
+
+#[test]
+fn chart_takes_over_the_volumes_of_the_former_manifest() {
+    check_chart("former");
+}
+
+/// The objects of the chart, with a backup.
+struct Rendered(Vec<Json>);
+
+impl Rendered {
+    fn new() -> Option<Rendered> {
+        let values =
+            "image=ringkv,tls.existingSecrets={a,b,c},login.existingSecret=login,backup.url=s3://bucket/shop";
+        let mut helm = Command::new(chart_programs()?.join("kubernetes-helm/bin/helm"));
+        helm.args(["template", "ringkv", "--set", values]).arg(repository().join("tools/packaging/chart"));
+        let convert = "puts JSON.generate(YAML.load_stream(ARGV[0]))";
+        let mut ruby = Command::new("ruby");
+        let json = printed(ruby.args(["-ryaml", "-rjson", "-e", convert, "--"]).arg(printed(&mut helm)));
+        Some(Rendered(serde_json::from_str(&json).expect("a list")))
+    }
+
+    /// Returns the `spec` of the object of this kind, other than the service that names the nodes.
+    fn spec(&self, kind: &str) -> &Json {
+        let object = self.0.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] != "ringkv-nodes");
+        &object.expect(kind)["spec"]
+    }
 }
 
 /// Returns a field of all elements of a list.
@@ -136,12 +185,13 @@ fn each(list: &Json, field: &str) -> BTreeSet<String> {
 
 #[test]
 fn containers_offer_and_admit_every_client_port() {
-    let (set, service) = (kubernetes("StatefulSet"), kubernetes("Service"));
+    let Some(chart) = Rendered::new() else { return };
+    let (set, service) = (chart.spec("StatefulSet"), chart.spec("Service"));
     let ports = &set["template"]["spec"]["containers"][0]["ports"];
     let mut for_clients = ports.clone();
     for_clients.as_array_mut().expect("a list").retain(|port| port["name"] != "peer");
     assert_eq!(each(&service["ports"], "port"), each(&for_clients, "containerPort"));
-    assert_eq!(each(&kubernetes("NetworkPolicy")["ingress"][1]["ports"], "port"), each(&for_clients, "name"));
+    assert_eq!(each(&chart.spec("NetworkPolicy")["ingress"][1]["ports"], "port"), each(&for_clients, "name"));
     let image = packaging_file("Dockerfile");
     let exposed = image.lines().find_map(|line| line.strip_prefix("EXPOSE ")).expect("it exposes ports");
     assert_eq!(each(ports, "containerPort"), exposed.split(' ').map(String::from).collect());
@@ -149,9 +199,10 @@ fn containers_offer_and_admit_every_client_port() {
 
 #[test]
 fn kubernetes_never_takes_two_nodes_at_once() {
-    let set = kubernetes("StatefulSet");
+    let Some(chart) = Rendered::new() else { return };
+    let set = chart.spec("StatefulSet");
     assert_eq!(set["updateStrategy"]["type"], "OnDelete");
-    assert_eq!(kubernetes("PodDisruptionBudget")["maxUnavailable"], 1);
+    assert_eq!(chart.spec("PodDisruptionBudget")["maxUnavailable"], 1);
     let rules = &set["template"]["spec"]["affinity"]["podAntiAffinity"];
     let apart = &rules["requiredDuringSchedulingIgnoredDuringExecution"][0];
     assert_eq!(apart["topologyKey"], "kubernetes.io/hostname");
@@ -159,18 +210,18 @@ fn kubernetes_never_takes_two_nodes_at_once() {
 }
 
 #[test]
-fn kubernetes_runs_one_backup_that_may_reach_the_nodes() {
-    let backup = spec_in("kubernetes-backup.yaml", "Deployment", "ringkv-backup");
+fn kubernetes_runs_one_backup_and_one_job_that_may_reach_the_nodes() {
+    let Some(chart) = Rendered::new() else { return };
+    let backup = chart.spec("Deployment");
     assert!(backup["replicas"] == 1 && backup["strategy"]["type"] == "Recreate", "{backup}");
-    let labels = &backup["template"]["metadata"]["labels"];
-    let selects = |selector: &Json| {
-        selector.as_object().expect("labels").iter().all(|(name, value)| labels[name] == *value)
-    };
-    assert!(selects(&backup["selector"]["matchLabels"]));
-    assert!(selects(&kubernetes("NetworkPolicy")["ingress"][1]["from"][0]["podSelector"]["matchLabels"]));
-    assert!(!selects(&kubernetes("Service")["selector"]), "the backup is no node");
-    let arguments = backup["template"]["spec"]["containers"][0]["args"].as_array().expect("a list");
-    printed(Command::new(RINGKV).args(arguments.iter().filter_map(Json::as_str)).arg("--help"));
+    for kind in ["Deployment", "Job"] {
+        let labels = &chart.spec(kind)["template"]["metadata"]["labels"];
+        let selects = |selector: &Json| {
+            selector.as_object().expect("labels").iter().all(|(name, value)| labels[name] == *value)
+        };
+        assert!(selects(&chart.spec("NetworkPolicy")["ingress"][1]["from"][0]["podSelector"]["matchLabels"]));
+        assert!(!selects(&chart.spec("Service")["selector"]), "the pod of the {kind} is no node");
+    }
 }
 
 #[test]

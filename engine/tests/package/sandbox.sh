@@ -6,7 +6,7 @@
 set -euo pipefail
 if [[ $$ -ne 1 || ${RINGKV_SANDBOX:-} != entered ]]; then
     exec env -i RINGKV_SANDBOX=entered RINGKV_PROFILE=none PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
-        timeout -s KILL 240 unshare --mount --net --uts --pid --mount-proc --kill-child bash "$0" "$@"
+        timeout -s KILL "${seconds_max:-240}" unshare --mount --net --uts --pid --mount-proc --kill-child bash "$0" "$@"
 fi
 
 fail() { echo "FAILED: $*" >&2; exit 1; }
@@ -43,6 +43,31 @@ has_licenses() {
     prints '' awk '/^===/ { texts = 1 } /^[a-z0-9_-]+ [0-9][^ ]*: / { if (texts) delete bare[$1 $2]; else bare[$1 $2] }
         END { for (crate in bare) print crate }' "$file"
     grep -q 'Rust Standard Library' "$1/RUST-LICENSES.html"
+}
+
+here=$(cd "$(dirname "$0")" && pwd)
+packaging=$here/../../../tools/packaging
+
+# prepare_containers PROGRAMS: provides what containers get from their image and by default: the program, a bridge, 64 KiB of locked
+# memory, and in /run a seccomp profile without io_uring.
+prepare_containers() {
+    install "$1/ringkv" /usr/local/bin/ringkv
+    install -m 644 "$here/seccomp.py" "$packaging/seccomp.json" /run
+    # The default profile differs from RingKV's in its rule for io_uring.
+    python3 - <<'END'
+import json
+from pathlib import Path
+
+file = Path("/run/seccomp.json")
+profile = json.loads(file.read_text())
+next(rule for rule in profile["syscalls"] if "io_uring_setup" in rule["names"])["action"] = "SCMP_ACT_ERRNO"
+file.write_text(json.dumps(profile))
+END
+    ulimit -l 64
+    mkdir -p /var/lib/ringkv
+    ip link add bridge type bridge
+    ip address add 10.0.0.254/24 dev bridge
+    ip link set bridge up
 }
 
 mount -t tmpfs -o mode=755 tmpfs /run
