@@ -169,6 +169,22 @@ choose_build_options() {
 }
 choose_build_options
 
+# Makes cargo build for ARM64 on this x86-64 machine, and sets `emulator` to the command that runs such programs.
+emulator=()
+cross_compile() {
+    local target=aarch64-unknown-linux-gnu
+    { have aarch64-linux-gnu-g++ && have qemu-aarch64; } ||
+        die "the tools for ARM64 are missing; install Debian's crossbuild-essential-arm64 and qemu-user"
+    [[ -d $(rustc --print target-libdir --target "$target") ]] || die "Rust lacks ARM64; run 'rustup target add $target'"
+    emulator=(qemu-aarch64 -L /usr/aarch64-linux-gnu)
+    export CARGO_BUILD_TARGET=$target ROCKSDB_COMPILE=1 CARGO_TARGET_DIR=$build_dir/arm64
+    export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
+    export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=${emulator[*]}
+    # shellcheck disable=SC2034 # read by the scripts that source this file
+    cross_binaries=$CARGO_TARGET_DIR/$target/release
+    choose_build_options
+}
+
 # Builds the two binaries with optimizations.
 build_release() {
     say "building with link-time optimization (the first time takes over 10 minutes on two CPUs, and 30 more if RocksDB must be compiled)"

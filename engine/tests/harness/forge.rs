@@ -83,9 +83,7 @@ pub fn limit_locked_memory(command: &mut Command, bytes: u64) {
 /// Confines a process as a container does by default: `io_uring_setup` fails with this error, and it may lock 64 KiB.
 pub fn confine(command: &mut Command, errno: i32) {
     limit_locked_memory(command, 64 << 10);
-    const ARCH_AT: u32 = 4;
     const NUMBER_AT: u32 = 0;
-    const AUDIT_ARCH_X86_64: u32 = 0xC000_003E;
     let narrow = |code: u32| u16::try_from(code).expect("BPF codes have 16 bits");
     let load = |at| libc::sock_filter {
         code: narrow(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS),
@@ -101,14 +99,7 @@ pub fn confine(command: &mut Command, errno: i32) {
         |action| libc::sock_filter { code: narrow(libc::BPF_RET | libc::BPF_K), jt: 0, jf: 0, k: action };
     let setup = u32::try_from(libc::SYS_io_uring_setup).expect("system calls have small numbers");
     let refusal = libc::SECCOMP_RET_ERRNO | u32::try_from(errno).expect("errors are positive");
-    let mut filter = [
-        load(ARCH_AT),
-        unless(AUDIT_ARCH_X86_64, 3),
-        load(NUMBER_AT),
-        unless(setup, 1),
-        end(refusal),
-        end(libc::SECCOMP_RET_ALLOW),
-    ];
+    let mut filter = [load(NUMBER_AT), unless(setup, 1), end(refusal), end(libc::SECCOMP_RET_ALLOW)];
     let len = u16::try_from(filter.len()).expect("a short program");
     // SAFETY: between fork and exec the closure makes two system calls and allocates nothing; the filter it points to
     // was copied into the closure, and the kernel copies it again.

@@ -134,7 +134,7 @@ impl ValueStore for Live {
     }
 
     fn stored_index(&self) -> u64 {
-        self.stored_index.load(Ordering::Relaxed)
+        self.stored_index.load(Ordering::Acquire)
     }
 
     fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<Header>, Option<u64>) {

@@ -292,7 +292,7 @@ impl Live {
         }
         let bytes = batch.size_in_bytes();
         self.database().write_opt(batch, &self.write_options).map_err(|error| self.error(&error))?;
-        self.stored_index.store(applied.index, Ordering::Relaxed);
+        self.stored_index.store(applied.index, Ordering::Release);
         Ok(bytes)
     }
 }
