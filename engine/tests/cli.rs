@@ -191,15 +191,9 @@ fn init_names_what_the_node_waits_for() {
     for words in ["one of 3 nodes", "(2, 3)", "ringkv serve --data", "ringkv demo"] {
         assert!(of_three.contains(words), "{of_three}");
     }
-    assert!(
-        of_three.contains("divided among 3 nodes") && of_three.contains("cannot be changed"),
-        "{of_three}"
-    );
+    assert!(of_three.contains("divided among 3 nodes"), "{of_three}");
     let alone = ringkv(folder.path(), &["init", "one.toml", "--node", "1=127.0.0.1", "--cores", "1"]).out;
-    assert!(
-        alone.contains("as nodes join") && !alone.contains("others") && !alone.contains("cannot be changed"),
-        "{alone}"
-    );
+    assert!(alone.contains("as nodes join") && !alone.contains("others"), "{alone}");
 }
 
 #[test]
@@ -213,7 +207,7 @@ fn init_sizes_a_node_for_another_machine() {
         ((config.cores(), config.cluster.shards), config.storage.cache_bytes >> 20, text)
     };
     let (shape, cache_mib, text) = written(&[]);
-    assert!(shape == (1, 16) && cache_mib == 640 && text.contains("not the node's machine"), "{text}");
+    assert!(shape == (1, 16) && cache_mib == 640 && text.contains("cores = \"auto\""), "{text}");
     let (shape, cache_mib, text) = written(&["--cores=12", "--memory=32GiB"]);
     assert!(shape == (12, 16) && (4_000..6_000).contains(&cache_mib), "{text}");
     assert!(text.contains("--shards 36 on every node"), "{text}");

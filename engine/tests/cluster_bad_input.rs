@@ -127,8 +127,6 @@ fn invalid_hellos_get_the_reason() {
     let versions = PROTOCOL_VERSIONS;
     let mut newer = greet(ClientHello { versions: Versions::only(99), wants_core: None, login: None });
     gets_error_and_closes(&mut newer, ErrorCode::UnsupportedVersion, "protocol version 99");
-    let mut elsewhere = greet(ClientHello { versions, wants_core: Some(5), login: None });
-    gets_error_and_closes(&mut elsewhere, ErrorCode::BadMessage, "1 cores");
     let mut early = Wire::dial(node.binary).expect("the node accepts");
     early.send(1, get_op("k")).expect("bytes can be sent");
     gets_error_and_closes(&mut early, ErrorCode::BadMessage, "ClientHello");

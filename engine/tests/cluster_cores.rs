@@ -1,30 +1,21 @@
-//! Every core leads shards, which do not wait for each other, and a node's number of cores changes as
-//! `docs/operations.md` describes it.
+//! Every core leads shards, which do not wait for each other, and a node's number of cores changes at a restart.
 
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::process::Command;
 use std::thread;
 
-use net::protocol::MemberRole;
+use engine_node::config::Config;
 use serde_json::Value;
 
-use crate::harness::{Cluster, Groups, Load, LoadConfig, RINGKV, Redis, SOON, Said, Settings, until};
+use crate::harness::{
+    Cluster, Load, LoadConfig, RINGKV, Redis, SOON, Said, Settings, Wire, assert_kept, until, write_kept,
+};
 
 /// Runs `ringkv`. Returns its output, or all that it printed if it fails.
 fn ringkv(arguments: &str) -> Result<String, String> {
     let said = Said::run(Command::new(RINGKV).args(arguments.split_whitespace()));
     if said.code == Some(0) { Ok(said.out) } else { Err(format!("ringkv {arguments}: {}", said.all())) }
-}
-
-/// Returns the arguments of the command that begins with these words in the section on changing the cores.
-fn documented(start: &str) -> String {
-    let page = fs::read_to_string("../docs/operations.md").expect("a text");
-    let (_, section) = page.split_once("\n## Change the number of cores\n").expect("the section exists");
-    let lines = section.lines().take_while(|line| !line.starts_with("## "));
-    let mut commands = lines.filter_map(|line| line.trim().strip_prefix("ringkv "));
-    let command = commands.find(|command| command.starts_with(start)).expect("the section has the command");
-    command.split('#').next().unwrap_or_default().to_owned()
 }
 
 /// Returns the number of shards that each core of each node leads, according to `ringkv status`.
@@ -47,66 +38,90 @@ fn every_core_of_a_new_cluster_leads() {
     });
 }
 
-/// Writes the configuration of node 4 and starts it, with the documented commands.
-fn add_larger_node(cluster: &mut Cluster) {
-    let through = cluster.endpoints()[..2].join(",");
-    let id = cluster.add_node();
-    let node = cluster.node_mut(id);
-    // `init` derives all ports from one, so the node gets a loopback address that no other test uses.
-    let [_, high, middle, low] = std::process::id().to_be_bytes();
-    node.binary = (Ipv4Addr::new(127, high | 0x80, middle, low), 7151).into();
-    let init = documented("init ringkv-4.toml")
-        .replace("ringkv-4.toml", &node.config_path().to_string_lossy())
-        .replace("/var/lib/ringkv-4", &node.data_dir().to_string_lossy())
-        .replace("shop", "tested")
-        .replace("10.0.0.3", &node.binary.ip().to_string());
-    fs::remove_file(node.config_path()).expect("the harness wrote it");
-    ringkv(&init).unwrap();
-    let serve = documented("serve").replace("10.0.0.1:7051,10.0.0.2:7051", &through);
-    let join = serve.strip_prefix("serve --config ringkv-4.toml").expect("the harness gives these words");
-    node.start_with(|command| {
-        command.args(join.split_whitespace());
+/// Waits until the map and the cores of the nodes show these numbers.
+fn wait_for_cores(cluster: &Cluster, wanted: &[u32]) {
+    until("the cluster to know the cores", SOON, || {
+        let mapped = Vec::from_iter(cluster.map().nodes.iter().map(|node| node.cores));
+        let running = Vec::from_iter(cluster.statuses().values().map(|status| status.cores.len() as u32));
+        if mapped == wanted && running == wanted { Ok(()) } else { Err(format!("{mapped:?}, {running:?}")) }
     });
-    until("the node to serve", SOON, || node.status().map_err(|error| error.to_string()));
 }
 
 #[test]
-fn cores_change_under_load_as_documented() {
-    const SHARDS: u32 = 12;
-    let mut cluster = Cluster::start(Settings { shards: SHARDS, ..Settings::default() });
-    let (endpoint, groups) = (cluster.node(1).binary, Groups::at(cluster.endpoints()[..2].to_vec()));
-    let run = |start: &str| ringkv(&format!("{} --endpoints {endpoint}", documented(start)));
+fn cores_change_at_restarts_under_load() {
+    let mut cluster = Cluster::prepare(Settings { shards: 6, compression: None, ..Settings::default() });
+    // The founders need not know the cores of each other.
+    cluster.node(2).set_cores(2);
+    cluster = Cluster::start_prepared(cluster);
+    wait_for_cores(&cluster, &[1, 2, 1]);
     let load = Load::start(cluster.endpoints(), LoadConfig::default());
     load.wait_for_operations(200, SOON);
-    let early = run("admin leave").expect_err("node 3 has one of three copies");
-    assert!(early.contains("add another node first"), "{early}");
 
-    add_larger_node(&mut cluster);
-    thread::scope(|scope| {
-        let leave = scope.spawn(|| run("admin leave"));
-        while !leave.is_finished() {
-            for shard in 0..=SHARDS {
-                let members = groups.wait("a description", shard, SOON, |it| Some(it.members.clone()));
-                // During a joint change, the old voters and the new ones must each be three.
-                for changing in [MemberRole::Outgoing, MemberRole::Incoming] {
-                    let voters = members.iter().filter(|it| [MemberRole::Voter, changing].contains(&it.role));
-                    assert!(voters.count() >= 3, "shard {shard} has too few voters: {members:?}");
-                }
-            }
-        }
-        leave.join().expect("no panic").unwrap();
-    });
-    assert!(cluster.node_mut(3).stop(SOON).success());
-    run("status").unwrap();
-    until("the new cores to lead", SOON, || {
-        let mut leads = leads_per_core(endpoint)?;
-        leads.iter_mut().for_each(|cores| cores.sort_unstable());
-        if leads == [vec![4], vec![4], vec![1; 4]] { Ok(()) } else { Err(format!("{leads:?}")) }
-    });
+    assert!(cluster.node_mut(1).stop(SOON).success());
+    cluster.node(1).set_cores(4);
+    cluster.node_mut(1).start();
+    cluster.node(1).wait_to_say("the node is serving", 2);
+    wait_for_cores(&cluster, &[4, 2, 1]);
+    load.wait_for_operations(200, SOON);
 
+    cluster.kill_all();
+    [(1, 2), (2, 1), (3, 3)].into_iter().for_each(|(id, cores)| cluster.node(id).set_cores(cores));
+    cluster.start_until_led();
+    wait_for_cores(&cluster, &[2, 1, 3]);
     load.wait_until_writes_flow(load.now(), SOON);
-    assert_eq!((load.failed(), load.unexpected_errors()), (Vec::new(), Vec::new()));
-    load.finish().check(vec![cluster.node(4).binary.to_string()]);
+    load.finish().check(cluster.endpoints());
+    cluster.wait_until_all_caught_up(SOON);
+    assert!(!cluster.node(1).data_dir().join("core-2").exists());
+    for node in cluster.nodes() {
+        let complaints =
+            ["refused invalid messages", "has left the cluster", "not in this node's cluster map"];
+        assert_eq!(complaints.map(|it| node.says(it)), [0; 3]);
+    }
+}
+
+#[test]
+fn only_node_regroups_or_says_why_not() {
+    for engine in ["rocksdb", "memory"] {
+        let mut cluster = Cluster::start(Settings { engine, compression: None, ..Settings::single(6) });
+        let mut written = Vec::new();
+        let mut restart = |cluster: &mut Cluster, cores: &str, expected: u32| {
+            let first = written.len() as u64;
+            written.extend(write_kept(cluster.endpoints(), first..first + 100));
+            cluster.kill_all();
+            cluster.node(1).set_cores(cores);
+            cluster.start_until_led();
+            wait_for_cores(cluster, &[expected]);
+            assert_kept(cluster.endpoints(), written.clone());
+        };
+        restart(&mut cluster, "4", 4);
+        let note = cluster.node(1).data_dir().join("core-3/note");
+        fs::write(&note, "of an operator").unwrap();
+        restart(&mut cluster, "2", 4);
+        assert_eq!(cluster.node(1).says("keeps its 4 core(s) instead of 2"), 1);
+        fs::remove_file(note).unwrap();
+        restart(&mut cluster, "2", 2);
+        // The map of a client may be older than the change.
+        assert_eq!(Wire::connect(cluster.node(1).binary, Some(3)).unwrap().1.core, 1);
+        cluster.node(1).set_cores("\"auto\"");
+        let mut config = Config::load(&cluster.node(1).config_path()).unwrap();
+        engine_node::host::cores::follow(&mut config);
+        restart(&mut cluster, "\"auto\"", config.cores());
+    }
+}
+
+#[test]
+fn node_keeps_its_cores_until_the_cluster_is_upgraded() {
+    let mut cluster = Cluster::start(Settings { level_max: Some(8), ..Settings::single(2) });
+    cluster.kill_all();
+    cluster.node(1).set_cores(2);
+    cluster.start_until_led();
+    wait_for_cores(&cluster, &[1]);
+    assert_eq!(cluster.node(1).says("keeps its 1 core(s) instead of 2"), 1);
+
+    let mut founders = Cluster::prepare(Settings { level_max: Some(8), ..Settings::default() });
+    founders.node(1).set_cores(2);
+    founders.start_all();
+    founders.node(1).wait_to_say("cannot tell the others its cores", 1);
 }
 
 #[test]

@@ -240,11 +240,12 @@ fn serve_data_keeps_keys_and_edits() {
     home.run(
         r#"mv moved/data larger; sed -i "s|^data_dir = .*|data_dir = '$HOME/larger'|" moved/ringkv.toml"#,
     );
-    serves_the_key("");
+    serves_the_key("--cores 2");
+    home.run("test -d larger/core-1/shard-1");
 
     // Refused options do not stay.
     home.run("cp moved/ringkv.toml before");
-    Running::start(&home, "serve --data moved --cores 2").fails_with("cannot be changed");
+    Running::start(&home, "serve --data moved --shards 3").fails_with("cannot be changed");
     Running::start(&home, "serve --data moved --bind 192.0.2.1").fails_with("cannot listen");
     Running::start(&home, &format!("serve --data new {own} --replicas 3")).fails_with("lists only this node");
     home.run("cmp moved/ringkv.toml before; test ! -e new/ringkv.toml");

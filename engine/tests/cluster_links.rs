@@ -154,6 +154,6 @@ fn node_relays_only_between_nodes_of_its_cluster() {
     let cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
     let ask = |from, node| ask_relay(&cluster, from, node);
     assert_eq!(ask(1, 2), Ok(Some(cluster.node(2).binary.to_string())));
-    assert!(ask(9, 2).unwrap_err().contains("node 9 core 0 is not in this node's cluster map"));
+    assert!(ask(9, 2).unwrap_err().contains("node 9 is not in this node's cluster map"));
     assert_eq!(ask(1, 9), Err("node 9 is not in its cluster map".to_owned()));
 }

@@ -1,7 +1,7 @@
 //! All kinds of events at once, on real processes, repeatedly, and under load by every protocol: disks that fill up, damaged
 //! files, old disks, clones, blocked log output, wrong clocks, nodes that stall, signals, too many connections, garbage,
-//! restarts, moves, splits and other numbers of replicas. Each node has two cores, and files so small that the collector always
-//! runs. No process ends by itself, no acknowledged write is lost, no read is stale, pipelines keep their order, a fault explains
+//! restarts, moves, splits and other numbers of replicas. Each start draws the cores of the node. Its files are so small that the
+//! collector always runs. No process ends by itself, no acknowledged write is lost, no read is stale, pipelines keep their order, a fault explains
 //! each error, and no shard with a healthy majority is without writes for long. A backup runs all the time, and is restored.
 //!
 //! ```text
@@ -462,7 +462,7 @@ fn nodes_survive_all_faults_at_the_same_time() {
     let in_suite = |_| Fault::ALL.into_iter().filter(|fault| *fault != Fault::Move).collect();
     let asked = std::env::var("RINGKV_STORM_ONLY").map_or_else(in_suite, |names| Fault::parse_all(&names));
     let nodes = if asked.contains(&Fault::Move) { 4 } else { 3 };
-    let cores = u32::try_from(from_environment("RINGKV_STORM_CORES", 2)).expect("a few cores");
+    let cores = u32::try_from(from_environment("RINGKV_STORM_CORES", 3)).expect("a few cores");
     let settings = Settings { nodes, replicas: 3, cores, compression: None, ..Settings::small_files() };
     let site = Site::start(Settings { one_shard: true, ..settings }, seed);
     let operator = Operator::of(&site.cluster);

@@ -63,6 +63,12 @@ fn other_seeds_pass() {
 }
 
 #[test]
+fn nodes_change_their_cores_among_the_faults() {
+    let counts = must_pass(Feature::Regrouping.seeds(1).take(4));
+    assert!(counts.regroupings > 0, "{counts:?}");
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
     let mut hashes = Vec::new();
     let features = [Feature::Backup, Feature::Watchers, Feature::Surge].into_iter().zip([100, 200, 300]);

@@ -240,6 +240,8 @@ mutations! {
     SplitForgetsLead,
     /// Blocking pops: a part takes from the last of its keys that has elements.
     PartPopsLastKey,
+    /// Regrouping: a new log has the term of a replica, but not its vote.
+    RegroupingDropsVote,
 }
 
 // One value per thread, because many simulations run in parallel.

@@ -293,6 +293,23 @@ impl Wal {
         Ok(cached.take_while(fits).cloned().collect())
     }
 
+    /// Returns the next entries from `low` on, from memory or through `fetch`; none at the end of the stream, and `None` if they
+    /// cannot be read.
+    pub fn read_with(
+        &self,
+        stream: StreamId,
+        low: u64,
+        bytes_max: u64,
+        fetch: impl FnOnce(&ReadPlan) -> Option<Vec<Entry>>,
+    ) -> Option<Vec<Entry>> {
+        let end = self.last_index(stream) + 1;
+        match self.entries(stream, low, end, bytes_max) {
+            Ok(entries) => Some(entries),
+            Err(ReadError::OnDisk) => fetch(&self.plan_read(stream, low, end, bytes_max)?),
+            Err(ReadError::Compacted | ReadError::Unavailable) => None,
+        }
+    }
+
     /// Plans a read of `low..high_exclusive` from disk: at least one entry, then as many as fit `bytes_max`
     /// payload bytes, up to the first entry in memory. Returns `None` if `low` is not an entry that lies on
     /// disk only.

@@ -185,6 +185,7 @@ impl Config {
         let dir = path.parent().unwrap_or(path);
         config.read_password(dir)?;
         config.validate()?;
+        config.set_cores(config.cores());
         let node = config.this_node().clone();
         config.security.load(dir, &node)?;
         Ok(config)
@@ -224,6 +225,41 @@ impl Config {
         } else {
             u32::try_from(self.node.cpus.len()).expect("validated: few cpus")
         }
+    }
+
+    /// True if the machine decides the number of cores at each start: see [`crate::host::cores::follow`].
+    pub fn has_auto_cores(&self) -> bool {
+        let written = self.origin.table.get("node").and_then(|node| node.get("cores"));
+        self.node.cpus.is_empty() && written.is_some_and(toml::Value::is_str)
+    }
+
+    /// True if the entry of this node in the file has its number of cores. Other nodes with the same list then know it.
+    pub fn lists_own_cores(&self) -> bool {
+        let number = |table: &toml::Value, key| table.get(key).and_then(toml::Value::as_integer);
+        let nodes = self.origin.table.get("cluster").and_then(|it| it.get("nodes")?.as_array());
+        let own = nodes.into_iter().flatten().find(|it| number(it, "id") == self.node.id.try_into().ok());
+        own.and_then(|own| number(own, "cores")).unwrap_or(1) == i64::from(self.cores())
+    }
+
+    /// Sets the number of cores. If `node.cpus` has another number, the cores are not pinned to these.
+    pub fn set_cores(&mut self, cores: u32) {
+        if cores != self.cores() {
+            self.node.cpus.clear();
+        }
+        self.node.cores = cores;
+        self.cluster
+            .nodes
+            .iter_mut()
+            .filter(|node| node.id == self.node.id)
+            .for_each(|own| own.cores = cores);
+    }
+
+    /// Returns a copy with this number of cores.
+    #[must_use]
+    pub fn with_cores(&self, cores: u32) -> Config {
+        let mut config = self.clone();
+        config.set_cores(cores);
+        config
     }
 
     /// Number of replicas that the node flushes at the same time. The number of the collector's passes grows with it.
@@ -274,17 +310,6 @@ impl Config {
                 format!("node {} is not in [[cluster.nodes]]; add it there or correct the id", self.node.id),
             );
         };
-        if this.cores != self.cores() {
-            return invalid(
-                "node.cores",
-                format!(
-                    "node.cores (or node.cpus) gives {} cores, but this node's entry in [[cluster.nodes]] has cores = \
-                     {}; set both to the same number",
-                    self.cores(),
-                    this.cores
-                ),
-            );
-        }
         if self.listen.resp_cluster.is_some() && this.resp_cluster.is_none() {
             return invalid(
                 "cluster.nodes.resp_cluster",

@@ -6,6 +6,7 @@
 //!   examine      a detailed examination, for `ringkv doctor`
 //!   cpu          refuses a CPU that lacks instructions of this build
 //!   cgroup       the limits of the container or service
+//!   cores        the number of cores that suits the machine
 //!   pinning      chooses the CPUs of the executors
 //!   ports        binds the addresses of a host name
 //!   descriptors  divides the open files between the engine and clients
@@ -28,6 +29,7 @@ pub mod background;
 pub mod certificates;
 mod cgroup;
 pub mod command_memory;
+pub mod cores;
 #[cfg(target_arch = "x86_64")]
 pub mod cpu;
 pub mod descriptors;
@@ -151,7 +153,8 @@ pub fn resident_bytes() -> u64 {
     // Does not block: the kernel has this file in memory.
     let text = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
-    pages * 4096
+    // SAFETY: it only returns a number.
+    pages * unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.cast_unsigned()
 }
 
 /// Returns the CPU time of this process in user mode and in the kernel, in microseconds.

@@ -8,6 +8,7 @@
 //!   MOVED                identity       an operator has confirmed that the node has moved to a new address
 //!   cluster.map          map_file       the newest cluster map that the node knows
 //!   replaced-…           contents       former contents, kept when they were replaced as a whole
+//!   regrouping/          regroup        the logs for another number of cores, until they are in place
 //!   RESTORING            identity       a restore has not finished
 //!   RUNS                 runs           the processes that this node has been and met; its former addresses
 //!   UNDONE               undone         recoveries that were undone
@@ -34,6 +35,7 @@ pub mod listing;
 pub mod log_owner;
 pub mod map_file;
 pub mod permission;
+pub mod regroup;
 pub mod replica_owner;
 pub mod roster;
 pub mod runs;

@@ -20,6 +20,7 @@ mod join;
 mod open;
 mod ports;
 pub mod recover;
+mod regroup;
 mod reload;
 mod rescue;
 pub mod restore;
@@ -212,32 +213,29 @@ pub enum ServeError {
 /// Runs a node. `join` are the binary addresses of a cluster to join at the first start; if there are none,
 /// the node founds the cluster of its configuration. Returns only on an error: after an orderly stop, the
 /// process exits with code 0.
-pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
+pub fn serve(mut config: Config, join: Vec<String>) -> Result<(), ServeError> {
     let started = Instant::now();
-    let config = Arc::new(config);
     let signals = signals::block();
     logging::start(&config.log)?;
     config.remarks().iter().for_each(|remark| tracing::warn!("{remark}"));
     host::check(&config.node.cpus)?;
-    host::uring::choose(&config);
+    host::cores::follow(&mut config);
     let waits = Waits::watch().map_err(|error| start_failed("a thread", &error))?;
     let step = waits.begin(format!("the data directory {}", config.node.data_dir.display()), waits::DISK);
-    host::examine::warn_of_limits(&config);
-    let data = Arc::new(DataDir::claim(&config)?);
-    // Before anything is opened: that may need the disk space reserved for it.
-    let space = Space::watch(&config).map_err(|error| start_failed("watching the disk", &error))?;
+    let (config, data, space) = claim(config)?;
     drop(step);
     let guard = Arc::new(Guard::new(config.security.protection()));
     credentials::watch(&config, guard.clone()).map_err(|error| start_failed("a thread", &error))?;
     let step = waits.begin("the addresses of [listen]".to_owned(), "the name server");
     let (config, listeners, ports) = ports::bind_all(config, &data)?;
     drop(step);
+    notify::notify(notify::READY);
+    let refusing = ports::refuse_clients(&config, &listeners, &ports)?;
+    let config = regroup::follow(config, &data, &listeners)?;
     let meshes = Mesh::all(config.cores());
     let (state, cores) = (meshes[0].node.clone(), meshes[0].all_cores());
     state.set_connections_max(config.limits.connections_max);
     watch_signals(signals, &config, &state, cores)?;
-    notify::notify(notify::READY);
-    let refusing = ports::refuse_clients(&config, &listeners, &ports)?;
     recover::supplements::exchange(&config, &data, &listeners)?;
     let map = Arc::new(join::enter(&config, &data, &listeners, &state, join)?);
     drop(refusing);
@@ -281,6 +279,18 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     }
     drop((news, waits));
     attend(&config, &data, &all_news, &state, started)
+}
+
+/// Claims the data directory, and what the cores need of the host.
+fn claim(config: Config) -> Result<(Arc<Config>, Arc<DataDir>, Space), ServeError> {
+    let data = DataDir::claim(&config)?;
+    // The node may have to keep its number of cores.
+    let larger = config.with_cores(config.cores().max(data.cores()));
+    host::uring::choose(&larger);
+    host::examine::warn_of_limits(&config);
+    // Before anything is opened: that may need the disk space reserved for it.
+    let space = Space::watch(&larger).map_err(|error| start_failed("watching the disk", &error))?;
+    Ok((Arc::new(config), Arc::new(data), space))
 }
 
 /// Refuses to serve in a cluster with a feature level that this node does not support.
@@ -508,28 +518,6 @@ impl CoreSetup {
         std::future::pending().await
     }
 
-    fn wal_config(&self) -> WalConfig {
-        let section = &self.config.wal;
-        WalConfig {
-            segment_bytes: section.segment_bytes,
-            batch_bytes_max: usize_of(section.batch_bytes_max),
-            inflight_max: section.inflight_max,
-            pool_min: section.pool_min,
-            pool_max: section.pool_max,
-            cache_bytes_max: section.cache_bytes,
-            replay_bytes_max: self.config.storage.write_buffer_bytes / u64::from(self.config.cores()),
-            // Derived from the segment size, not from the current limits: entries written before the limits
-            // were lowered must still fit.
-            payload_bytes_max: usize_of(section.segment_bytes - (16 << 10)),
-            // A node with nothing left to serve refuses lost records later, in `rescue`.
-            recovery_mode: RecoveryMode::Quarantine,
-            ..WalConfig::new(
-                self.config.node.id,
-                u16::try_from(self.mesh.core).expect("validated: at most 512"),
-            )
-        }
-    }
-
     fn core_config(&self) -> CoreConfig {
         let (raft, limits) = (&self.config.raft, &self.config.limits);
         let shards = self.map.shards.len().div_ceil(usize_of(self.config.cores()));
@@ -568,6 +556,26 @@ impl CoreSetup {
             level: level::supported(&self.config),
             protection: self.config.security.protection(),
         }
+    }
+}
+
+/// Returns the settings of the log of a core.
+fn wal_config(config: &Config, core: u32) -> WalConfig {
+    let section = &config.wal;
+    WalConfig {
+        segment_bytes: section.segment_bytes,
+        batch_bytes_max: usize_of(section.batch_bytes_max),
+        inflight_max: section.inflight_max,
+        pool_min: section.pool_min,
+        pool_max: section.pool_max,
+        cache_bytes_max: section.cache_bytes,
+        replay_bytes_max: config.storage.write_buffer_bytes / u64::from(config.cores()),
+        // Derived from the segment size, not from the current limits: entries written before the limits
+        // were lowered must still fit.
+        payload_bytes_max: usize_of(section.segment_bytes - (16 << 10)),
+        // A node with nothing left to serve refuses lost records later, in `rescue`.
+        recovery_mode: RecoveryMode::Quarantine,
+        ..WalConfig::new(config.node.id, u16::try_from(core).expect("validated: at most 512"))
     }
 }
 

@@ -63,6 +63,7 @@ mod plan;
 mod probes;
 mod queues;
 mod reads;
+mod regroup;
 mod requests;
 mod rng;
 mod rot;
@@ -235,6 +236,8 @@ counts! {
     dumps,
     /// Raises of the versions that shards have confirmed.
     raises,
+    /// Starts with another number of cores.
+    regroupings,
 }
 
 /// Runs one simulated cluster to the end.

@@ -36,6 +36,7 @@ impl Doctor {
             config.node.data_dir = data_dir;
         }
         engine_node::host::raise_limits();
+        engine_node::host::cores::follow(&mut config);
         let mut findings = examine(&config);
         findings.insert(2, rocksdb(RocksLibrary::find()));
         if is_own_dir && let Err(error) = engine_node::data_dir::identity::check(&config) {

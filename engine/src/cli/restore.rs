@@ -9,6 +9,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use engine_backup::plan::{Newest, Plan, Source};
 use engine_backup::seal::random;
+use engine_node::cluster::level;
 use engine_node::cluster::placement::is_placed;
 use engine_node::cluster::topology::sound;
 use engine_node::config::{Config, Log};
@@ -77,7 +78,8 @@ struct Work {
 
 impl Restore {
     pub(super) async fn run(self) -> Result<ExitCode> {
-        let config = Config::load(&self.config)?;
+        let mut config = Config::load(&self.config)?;
+        engine_node::host::cores::follow(&mut config);
         // For warnings such as that of a full disk.
         logging::start(&Log { level: "warn".to_owned(), ..config.log.clone() })?;
         let nodes = config.cluster.nodes.len();
@@ -262,7 +264,10 @@ async fn build(target: &Target, config: &Config, work: &Work, backup: Option<&Op
             ways.check_room(config)?;
         }
     }
-    target.begin(&serde_json::to_string(work)?, &plan.map)?;
+    // With another number of cores, the replicas so far are in the wrong places.
+    let mut description = serde_json::to_value(work)?;
+    description["cores"] = config.cores().into();
+    target.begin(&description.to_string(), &plan.map)?;
     let mut engines = BTreeMap::new();
     if let Some(ways) = ways {
         engines.extend(ways.follow(target, config).await?.into_iter().map(|it| (it.shard, it.engine)));
@@ -298,10 +303,11 @@ fn fits(plan: &Plan, config: &Config) -> Result<()> {
     );
     match plan.map.node(id) {
         None => bail!("the plan has no node {id}; {advice}"),
-        Some(node) if (node.cores, &node.peer_addr) != (config.cores(), &config.this_node().peer) => {
-            bail!(
-                "node {id} has other cores or another address in the plan than in its configuration; {advice}"
-            )
+        Some(node) if node.peer_addr != config.this_node().peer => {
+            bail!("node {id} has another address in the plan than in its configuration; {advice}")
+        }
+        Some(node) if node.cores != config.cores() && level::supported(config) < level::REGROUPING => {
+            bail!("node {id} has other cores in the plan than in its configuration; {advice}")
         }
         Some(_) => Ok(()),
     }

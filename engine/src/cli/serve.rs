@@ -107,7 +107,7 @@ impl Serve {
             decides_for_all: settings.nodes.len() == 1,
         };
         let sizing = if settings.nodes.len() == 1 && !self.join.is_empty() {
-            sizing::size_joining(&base, &request)
+            sizing::size_added(&base, &request)
         } else {
             sizing::size(&base, &request)
         };

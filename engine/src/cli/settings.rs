@@ -35,10 +35,10 @@ pub struct Settings {
     /// The name of the cluster. Default: local.
     #[arg(long)]
     pub cluster: Option<String>,
-    /// The number of executor threads of each node. It cannot be changed once the node has data. Default: three quarters
-    /// of the node's share of this machine's CPUs; 1 if the nodes could come to different results.
-    #[arg(long)]
-    pub cores: Option<u32>,
+    /// The number of executor threads of each node, or `auto`: three quarters of the CPUs that it has at each start. Default: auto;
+    /// nodes that share a machine get fixed shares of it.
+    #[arg(long, value_parser = cores)]
+    pub cores: Option<Cores>,
     /// Do not pin the executor threads to CPUs. Give this if other busy programs share the machine.
     #[arg(long)]
     pub no_pin: bool,
@@ -61,6 +61,20 @@ pub struct Settings {
 pub enum Engine {
     Rocksdb,
     Memory,
+}
+
+/// The value of `node.cores`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cores {
+    Auto,
+    Fixed(u32),
+}
+
+fn cores(argument: &str) -> Result<Cores, &'static str> {
+    match argument {
+        "auto" => Ok(Cores::Auto),
+        number => number.parse().map(Cores::Fixed).map_err(|_| "write a number of cores, or auto"),
+    }
 }
 
 /// A node and its binary address.
@@ -256,11 +270,10 @@ fn whole(number: u64) -> Result<i64> {
     i64::try_from(number).with_context(|| format!("the number {number} is too large"))
 }
 
-/// Sets the number of cores of all nodes.
-pub fn set_cores(document: &mut DocumentMut, cores: u32) {
-    set(document, "node", "cores", i64::from(cores));
-    if let Some(tables) = document["cluster"]["nodes"].as_array_of_tables_mut() {
-        tables.iter_mut().for_each(|table| put(table, "cores", i64::from(cores)));
+pub fn set_cores(document: &mut DocumentMut, cores: Cores) {
+    match cores {
+        Cores::Auto => set(document, "node", "cores", "auto"),
+        Cores::Fixed(number) => set(document, "node", "cores", i64::from(number)),
     }
 }
 

@@ -1,27 +1,21 @@
 //! Chooses the cores, shards and memory of a new node. [`size`] is a pure function, and its result is written into the
-//! configuration: a node never sizes itself when it starts.
+//! configuration. Only the cores of a node that has its machine to itself are chosen again at each start.
 //!
-//! Invariant: all founders of a cluster must list the same shards, and the same cores for each other. So both are chosen
-//! only by a command that decides for all founders. Otherwise the same options give the same numbers in every release.
+//! Invariant: all founders of a cluster must list the same shards. So these are chosen only by a command that decides for all
+//! founders. Otherwise the same options give the same number in every release.
 
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
 use engine_node::config::{Address, Config, EngineKind};
-use engine_node::host::descriptors::{self, Share};
-use engine_node::host::{self, examine};
+pub use engine_node::host::cores::Machine;
+use engine_node::host::examine;
 use engine_node::width::{u64_of, usize_of};
 use toml_edit::DocumentMut;
 
-use super::settings::{set, set_cores};
+use super::settings::{Cores, set, set_cores};
 
 const MIB: u64 = 1 << 20;
-/// Larger nodes are not simulated, so more cores need a decision of the operator.
-const CORES_MAX: u32 = 32;
-/// A joining node that lost its volume must get the cores that the cluster has recorded, so this never changes.
-const JOINING_CORES_MAX: u32 = 4;
-/// A node gets no more cores than it has of these.
-const CORE_BYTES: u64 = 1024 * MIB;
 const SHARDS_PER_CORE: u32 = 3;
 const SHARDS_MAX: u32 = 4096;
 /// Has room for the core's `storage.replay_bytes`, and for small values.
@@ -31,33 +25,13 @@ const PARTS: u64 = 16;
 /// The queues of a core keep room for four values of the largest size.
 const QUEUE_BYTES_MIN: u64 = 32 * MIB;
 const CACHE_STEP_BYTES: u64 = 64 * MIB;
-/// A node gets only so many cores that 1/N of its limit on open files is left for clients.
-const CLIENT_FILES_PART: u64 = 8;
-const FIXED: &str = "cannot be changed once the node has data";
 const KEPT_SHARDS: &str = "the running cluster keeps its own number";
-
-/// What a machine or container gives to all its nodes together.
-#[derive(Clone, Copy, Debug)]
-pub struct Machine {
-    pub cpus: u32,
-    /// The physical cores among them.
-    pub physical_cores: u32,
-    pub memory_bytes: Option<u64>,
-    /// True if unknown other nodes may count on the same memory, so that the cache must not grow into it.
-    pub may_be_shared: bool,
-    /// True if other containers may have the same CPUs, which a node cannot see.
-    pub is_container: bool,
-    /// The cores that the limit on locked memory allows.
-    pub lockable_cores: u32,
-    /// The limit on the open files of each process.
-    pub open_files: u64,
-}
 
 /// The inputs of [`size`], besides the configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
     /// The options. They are always obeyed.
-    pub cores: Option<u32>,
+    pub cores: Option<Cores>,
     pub shards: Option<u32>,
     pub memory_bytes: Option<u64>,
     pub no_pin: bool,
@@ -72,25 +46,9 @@ pub struct Request {
 /// The chosen sizes.
 pub struct Sizing {
     config: Config,
+    cores: Cores,
     /// Tells the user what was chosen, and why.
     pub report: String,
-}
-
-impl Machine {
-    /// Examines this machine, within the limits of this process.
-    pub fn this() -> Machine {
-        // A node does the same when it starts.
-        host::raise_limits();
-        Machine {
-            cpus: examine::usable_cpus(),
-            physical_cores: host::pinning::physical_cores().try_into().unwrap_or(u32::MAX),
-            memory_bytes: examine::usable_memory_bytes(),
-            may_be_shared: false,
-            is_container: host::pinning::is_in_container(),
-            lockable_cores: host::lockable_cores(),
-            open_files: descriptors::limit(),
-        }
-    }
 }
 
 /// True if an address is known to belong to this machine. Sends nothing, and asks no name server.
@@ -144,29 +102,20 @@ pub fn size(base: &Config, request: &Request) -> Sizing {
     finish(with_cores(base, request, cores), request, &why_cores, Some(&why_shards))
 }
 
-/// Sizes the nodes that `ringkv init --out` adds to a running cluster.
+/// Sizes the nodes that join a running cluster.
 pub fn size_added(base: &Config, request: &Request) -> Sizing {
     let (cores, why_cores) = choose_cores(base, request);
     finish(with_cores(base, request, cores), request, &why_cores, None)
 }
 
-/// Sizes a node that lists only itself, and joins a running cluster.
-pub fn size_joining(base: &Config, request: &Request) -> Sizing {
-    let request = &Request { decides_for_all: false, ..*request };
-    let cpus = request.machine.map_or(1, |machine| machine.cpus);
-    let (cores, why_cores) = match request.cores {
-        Some(cores) => (cores, "as given".to_owned()),
-        None => (
-            (cpus / 2).clamp(1, JOINING_CORES_MAX),
-            format!("of {cpus} CPUs; a node that joins takes half, up to {JOINING_CORES_MAX}; this {FIXED}"),
-        ),
-    };
-    finish(with_cores(base, request, cores), request, &why_cores, None)
-}
-
 /// Chooses the pinning and the memory, and writes the report. Only a new cluster has `why_shards`.
 fn finish(mut config: Config, request: &Request, why_cores: &str, why_shards: Option<&str>) -> Sizing {
-    let cores = config.node.cores;
+    let number = config.node.cores;
+    let (cores, said) = match (request.is_auto(), request.machine) {
+        (true, Some(_)) => (Cores::Auto, format!("auto, here {number}: {why_cores}")),
+        (true, None) => (Cores::Auto, "auto: the node follows its machine".to_owned()),
+        (false, _) => (Cores::Fixed(number), format!("{number}: {why_cores}")),
+    };
     let (pin, why_pin) = choose_pin(&config, request);
     config.node.pin = pin;
     let shards = why_shards.map_or(KEPT_SHARDS.to_owned(), |why| format!("{}: {why}", config.cluster.shards));
@@ -177,7 +126,7 @@ fn finish(mut config: Config, request: &Request, why_cores: &str, why_shards: Op
         why_memory += &format!(", but the machine has only {} MiB{}", usable / MIB, request.shared());
     }
     let report = format!(
-        "Sizes of a node (see docs/sizing.md):\n  cores   {cores}: {why_cores}\n  pin     {pin}: {why_pin}\n  \
+        "Sizes of a node (see docs/sizing.md):\n  cores   {said}\n  pin     {pin}: {why_pin}\n  \
          shards  {shards}\n  memory  up to {} MiB{}: {why_memory}\n",
         examine::needed_memory_bytes(&config).div_ceil(MIB),
         match config.storage.engine {
@@ -186,10 +135,15 @@ fn finish(mut config: Config, request: &Request, why_cores: &str, why_shards: Op
             EngineKind::Memory => " besides the data".to_owned(),
         }
     );
-    Sizing { config, report }
+    Sizing { config, cores, report }
 }
 
 impl Request {
+    /// True if each start chooses the cores. A node cannot tell how much its neighbours on a machine take.
+    fn is_auto(&self) -> bool {
+        self.cores.map_or(self.sharers == 1, |cores| cores == Cores::Auto)
+    }
+
     /// Returns the memory that one node may use.
     fn memory_bytes(&self) -> Option<u64> {
         self.memory_bytes.or_else(|| Some(self.machine?.memory_bytes? / u64::from(self.sharers)))
@@ -201,77 +155,35 @@ impl Request {
     }
 }
 
-/// Returns the number of cores, and the reason for it.
+/// Returns the number of cores for which the node is sized, and the reason for it.
 fn choose_cores(base: &Config, request: &Request) -> (u32, String) {
     let machine = match (request.cores, request.machine) {
-        (Some(cores), Some(Machine { cpus, .. })) if cores > (cpus / request.sharers).max(1) => {
+        (Some(Cores::Fixed(cores)), Some(Machine { cpus, .. }))
+            if cores > (cpus / request.sharers).max(1) =>
+        {
             return (
                 cores,
                 format!(
-                    "as given, but the machine has only {cpus} CPUs{}, which makes them slow; this {FIXED}",
+                    "as given, but the machine has only {cpus} CPUs{}, which makes them slow",
                     request.shared()
                 ),
             );
         }
-        (Some(cores), _) => return (cores, "as given".to_owned()),
-        (None, None) => {
-            return (
-                1,
-                format!(
-                    "the default, because this is not the node's machine; choose --cores now: it {FIXED}"
-                ),
-            );
-        }
-        (None, Some(machine)) => machine,
+        (Some(Cores::Fixed(cores)), _) => return (cores, "as given".to_owned()),
+        (_, None) => return (1, "the default, because this is not the node's machine".to_owned()),
+        (_, Some(machine)) => machine,
     };
-    let (cores, why) = most_cores(base, request, &machine);
-    if cores > 1 && !request.decides_for_all {
-        let why = format!(
-            "the default, because all nodes must agree on it; this machine could run {cores}, so consider --cores {cores} \
-             on every node: it {FIXED}"
-        );
-        return (1, why);
+    let (cores, why) = machine.hardware_limit(request.sharers, request.memory_bytes());
+    let (of_process, limit) =
+        machine.process_limit(request.sharers, |cores| with_cores(base, request, cores));
+    let cpus = format!("of {} CPUs{}", machine.cpus, request.shared());
+    // A shell usually has lower limits than the service that will run the node. With `auto`, each start applies its own.
+    if cores <= of_process || request.is_auto() {
+        return (cores, format!("{cpus}; {why}"));
     }
-    (cores, format!("of {} CPUs{}; {why}; this {FIXED}", machine.cpus, request.shared()))
-}
-
-/// Returns the number of cores that the scarcest resource allows, and names that resource.
-fn most_cores(base: &Config, request: &Request, machine: &Machine) -> (u32, String) {
-    let scarcest = |limits: &[(u32, &'static str)]| {
-        let limits = limits.iter().map(|(cores, why)| ((*cores).max(1), *why));
-        limits.min_by_key(|(cores, _)| *cores).expect("there are limits")
-    };
-    let cpus = machine.cpus / request.sharers;
-    let by_memory = request.memory_bytes().map_or(u64::MAX, |bytes| bytes / CORE_BYTES);
-    let (of_machine, why) = scarcest(&[
-        (
-            examine::cores_for(cpus),
-            if cpus > 1 { "a quarter is left to background threads" } else { "a node needs one" },
-        ),
-        // Two executors on one physical core would be slower than the others, and still get as many shards.
-        (machine.physical_cores / request.sharers, "one for each physical core"),
-        (CORES_MAX, "no more are chosen without --cores"),
-        (u32::try_from(by_memory).unwrap_or(u32::MAX), "there is memory for no more"),
-    ]);
-    let has_files = |cores: &u32| {
-        let share = Share::of_config(&with_cores(base, request, *cores), machine.open_files);
-        let wanted = share.connections_wanted.min(usize_of(machine.open_files / CLIENT_FILES_PART));
-        !share.is_short && share.connections >= wanted
-    };
-    let (of_process, limit) = scarcest(&[
-        (machine.lockable_cores / request.sharers, "locked memory"),
-        ((1..=CORES_MAX).rev().find(has_files).unwrap_or(1), "open files"),
-    ]);
-    if of_machine <= of_process {
-        return (of_machine, why.to_owned());
-    }
-    // A shell usually has lower limits than the service that will run the node.
-    let why = format!(
-        "the limit on {limit} allows no more; if the node will have a higher one, as the shipped service does, give \
-         --cores {of_machine}{}",
-        if request.decides_for_all { "" } else { " on every node" }
-    );
-    (of_process, why)
+    let advice =
+        format!("if the node will have a higher one, as the shipped service does, give --cores {cores}");
+    (of_process, format!("{cpus}; the limit on {limit} allows no more; {advice}"))
 }
 
 /// Returns `node.pin`, and the reason for it. The node checks further conditions at each start.
@@ -301,8 +213,7 @@ fn shards_for(base: &Config, cores: u32) -> u32 {
 
 /// Returns the configuration with everything that follows from the number of cores.
 fn with_cores(base: &Config, request: &Request, cores: u32) -> Config {
-    let mut config = base.clone();
-    config.node.cores = cores;
+    let mut config = base.with_cores(cores);
     if request.shards.is_none() && request.decides_for_all {
         config.cluster.shards = shards_for(base, cores);
     }
@@ -392,7 +303,7 @@ impl Sizing {
     /// Writes the sizes into a configuration.
     pub fn fill(&self, document: &mut DocumentMut) {
         let Config { node, cluster, storage, wal, limits, .. } = &self.config;
-        set_cores(document, node.cores);
+        set_cores(document, self.cores);
         set(document, "node", "pin", node.pin);
         for (section, key, number) in [
             ("cluster", "shards", u64::from(cluster.shards)),

@@ -87,7 +87,8 @@ impl Node {
     /// Creates a node whose files are in `dir`, without starting it.
     pub fn new(id: u64, addresses: Addresses, dir: PathBuf) -> Node {
         let Addresses { binary, peer, resp, resp_cluster, http, resp_one_shard } = addresses;
-        let program = RINGKV.into();
+        // `tools/verify/arm64` gives a program that runs under emulation.
+        let program = std::env::var_os("RINGKV_TEST_NODE").map_or(RINGKV.into(), PathBuf::from);
         Node {
             id,
             binary,
@@ -183,6 +184,15 @@ impl Node {
         let text = fs::read_to_string(self.config_path()).expect("the configuration is there");
         assert!(text.contains(from), "`{from}` is not in the configuration");
         fs::write(self.config_path(), text.replace(from, to)).expect("the test folder is writable");
+    }
+
+    /// Writes `node.cores` for the next start.
+    pub fn set_cores(&self, cores: impl std::fmt::Display) {
+        let text = fs::read_to_string(self.config_path()).expect("the configuration is there");
+        let (before, rest) = text.split_once("\ncores = ").expect("`[node]` comes first");
+        let (_, after) = rest.split_once('\n').expect("more sections follow");
+        fs::write(self.config_path(), format!("{before}\ncores = {cores}\n{after}"))
+            .expect("the test folder is writable");
     }
 
     /// Returns `ringkv` with the words of a line, and with the node's configuration.

@@ -204,6 +204,15 @@ fn the_checkers_of_queues_can_fail() {
 }
 
 #[test]
+fn regrouping_that_drops_a_vote_is_found() {
+    must_find(
+        RegroupingDropsVote,
+        Feature::Regrouping.seeds(1).take(30),
+        "a regrouping keeps votes and entries",
+    );
+}
+
+#[test]
 fn the_checkers_of_dumps_loads_and_pops_can_fail() {
     must_find(ViewSkipsFinish, Feature::Dumps.seeds(1).take(30), SUM);
     must_find(SplitForgetsLead, Feature::Loads.seeds(1).take(30), "versions never fall");

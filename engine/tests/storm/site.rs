@@ -48,7 +48,7 @@ pub struct Site {
     /// The library for test clocks and unreadable sectors, unless this host cannot compile it.
     preloaded: Option<PathBuf>,
     operator: Option<Client>,
-    /// Draws the executor of each start.
+    /// Draws the executor and the cores of each start.
     executors: Random,
 }
 
@@ -107,6 +107,7 @@ impl Site {
             node.program = program.into();
         }
         node.io_uring_error = *self.executors.pick(&[None, None, Some(libc::EPERM), Some(libc::ENOSYS)]);
+        node.set_cores(1 + self.executors.below(self.configured.cores.into()));
         let log = node.config_path().with_file_name("log");
         node.start_with(|command| {
             if let Some(library) = &self.preloaded {

@@ -131,6 +131,9 @@ pub const WHOLE_DUMPS: Level = Level(9);
 /// Commands and transactions keep their guarantees at every size that is accepted.
 pub const LARGE_REQUESTS: Level = Level(9);
 
+/// A node can change its number of cores.
+pub const REGROUPING: Level = Level(9);
+
 /// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
 /// `cluster.level_max` names it, and the feature `mutations` is compiled in.
 pub const FUTURE: Level = Level(NEWEST.0 + 1);

@@ -48,7 +48,7 @@ pub struct ClusterNode {
     pub resp_cluster: Option<String>,
     /// Address of its HTTP interface, as clients reach it.
     pub http: Option<String>,
-    /// Its number of executor threads.
+    /// Its number of executor threads, until it has told the cluster.
     #[serde(default = "one")]
     pub cores: u32,
     /// Its zone. The replicas of a shard are distributed over different zones.

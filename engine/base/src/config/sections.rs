@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use serde::Deserialize;
+use serde::de::Error;
+use serde::{Deserialize, Deserializer};
 
 use super::{Address, ConfigError, KIB, MIB, require, units, within};
 
@@ -15,8 +16,8 @@ pub struct Node {
     /// Directory for all data of this node.
     pub data_dir: PathBuf,
     /// Number of executor threads, each with its own write-ahead log and shards. Only `node.pin` pins them to CPUs.
-    /// Ignored if `cpus` is given.
-    #[serde(default = "one")]
+    /// Ignored if `cpus` is given. `"auto"` is read as 1.
+    #[serde(default = "one", deserialize_with = "cores")]
     pub cores: u32,
     /// CPUs to which the executor threads are pinned, one thread per CPU.
     #[serde(default)]
@@ -34,6 +35,14 @@ pub struct Node {
     /// False if the node does without io_uring even where it is available.
     #[serde(default = "yes")]
     pub io_uring: bool,
+}
+
+fn cores<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
+    let written = toml::Value::deserialize(from)?;
+    let number = if written.as_str() == Some("auto") { Some(1) } else { written.as_integer() };
+    number
+        .and_then(|it| it.try_into().ok())
+        .ok_or_else(|| D::Error::custom("write a number of cores, or \"auto\""))
 }
 
 fn yes() -> bool {

@@ -129,7 +129,8 @@ fn contradictions_are_refused_with_their_key() {
     let cases = [
         ("id = 1\ndata_dir", "id = 0\ndata_dir", "node.id"),
         ("id = 1\ndata_dir", "id = 7\ndata_dir", "not in [[cluster.nodes]]"),
-        ("data_dir = \"d\"", "data_dir = \"d\"\ncores = 2", "node.cores"),
+        ("data_dir = \"d\"", "data_dir = \"d\"\ncores = 0", "node.cores"),
+        ("data_dir = \"d\"", "data_dir = \"d\"\ncores = \"all\"", "a number of cores, or \"auto\""),
         ("id = \"local\"", "id = \"local\"\nshards = 0", "cluster.shards"),
         ("id = \"local\"", "id = \"\"", "cluster.id"),
     ];

@@ -76,7 +76,7 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     let mut findings =
         vec![kernel::version(), build(), io_uring(config), open_files(config, descriptors::limit())];
     findings.extend(resources(config));
-    findings.push(cores(config, usable_cpus(), config.node.data_dir.join("core-0").exists()));
+    findings.push(cores(config, usable_cpus()));
     findings.extend(pinning::describe(config).map(|found| Finding::good("pinning", found)));
     findings.extend(kernel::settings());
     findings.extend(config.remarks().iter().map(|remark| match remark {
@@ -105,23 +105,21 @@ pub fn cores_for(cpus: u32) -> u32 {
     (cpus - cpus.div_ceil(4)).max(1)
 }
 
-/// Points out too few cores, and the default of one while it can still be changed.
-fn cores(config: &Config, cpus: u32, has_data: bool) -> Finding {
+/// Points out too few cores.
+fn cores(config: &Config, cpus: u32) -> Finding {
     let cores = config.cores();
-    let found = format!("{cores} core(s) on {cpus} CPUs; this cannot be changed once the node has data");
+    let found = format!("{cores} core(s) on {cpus} CPUs");
     let own = cpus / config.nodes_on_host();
-    let is_few = cores <= own / 4 || (cores == 1 && cores_for(own) > 1 && !has_data);
+    let is_few = cores <= own / 4 || (cores == 1 && cores_for(own) > 1);
     // An operator who pins the cores has chosen their number.
-    if !is_few || !config.node.cpus.is_empty() {
+    if !is_few || !config.node.cpus.is_empty() || config.has_auto_cores() {
         return Finding::good("cores", found);
     }
-    let remedy = match has_data {
-        true => "to use more CPUs, replace the node by one with more cores; see docs/sizing.md",
-        false => {
-            "choose `cores` under [node] and in [[cluster.nodes]] before the first start; see docs/sizing.md"
-        }
-    };
-    Finding::advice("cores", found, remedy)
+    Finding::advice(
+        "cores",
+        found,
+        "to use more CPUs, write cores = \"auto\" under [node], and restart the node",
+    )
 }
 
 /// Checks the memory and the CPU time that the process may use.
@@ -279,7 +277,7 @@ fn log_place(config: &Config) -> Option<Finding> {
 }
 
 /// Returns the directory, or its nearest existing parent: a node creates its own.
-fn existing(folder: &Path) -> PathBuf {
+pub(super) fn existing(folder: &Path) -> PathBuf {
     let whole = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
     let found = whole.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
     found.to_owned()

@@ -98,8 +98,8 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> OfflineError {
 /// Lists all replicas that were set aside. The node may be running.
 pub fn list(config: &Config) -> Result<Vec<Aside>, OfflineError> {
     let mut all = Vec::new();
-    for core in 0..config.cores() {
-        let folder = config.node.data_dir.join(format!("core-{core}"));
+    let dir = &config.node.data_dir;
+    for (core, folder) in super::listing::cores(dir).map_err(io_error(dir))? {
         let asides = ReplicaDirs::new(folder.clone(), None).asides().map_err(io_error(&folder))?;
         for (name, (shard, _)) in asides {
             let mut seen = HashSet::new();
@@ -163,7 +163,7 @@ pub fn accept_loss(config: &Config) -> Result<Vec<Loss>, OfflineError> {
     let data = claim(config)?;
     let store = data.dir_status().store;
     let mut losses = Vec::new();
-    for core in 0..config.cores() {
+    for core in 0..data.cores() {
         let (folder, log) = (data.core(core), data.wal(core));
         let replica_dirs = ReplicaDirs::new(folder.clone(), None);
         let (_, verdict) = log_owner::examine(&data, core).map_err(io_error(&folder))?;

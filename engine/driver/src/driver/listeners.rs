@@ -95,7 +95,8 @@ async fn admit_client(
     let hello = read_client_hello(&port, &mut connection, &mut caller, has_room).await;
     drop(awaited);
     let core = match hello {
-        Ok(Some(hello)) => hello.wants_core.unwrap_or(any_core),
+        // The client's map may be from a time when the node had more cores.
+        Ok(Some(hello)) => hello.wants_core.unwrap_or(any_core) % driver.mesh.cores(),
         Ok(None) => return,
         Err(error) => {
             tracing::debug!(%error, "refused a client connection during the handshake");
@@ -241,7 +242,7 @@ async fn read_client_hello(
     let Some((frame, proof)) = hello.inspect_err(|refusal| audit_refusal(caller, refusal))? else {
         return Ok(None);
     };
-    let (cores, is_marked) = (ours.cores(), is_node_hello(&frame));
+    let is_marked = is_node_hello(&frame);
     let full = !has_room(is_marked && proof.may_be_node(&ours.security.credentials));
     let refusal = match decode_client_hello(&frame) {
         Err(error) => report(ErrorCode::BadMessage, error.to_string()),
@@ -257,9 +258,6 @@ async fn read_client_hello(
             "the server has reached limits.connections_max; close some connections, or raise the limit"
                 .to_owned(),
         ),
-        Ok(hello) if hello.wants_core.is_some_and(|core| core >= cores) => {
-            report(ErrorCode::BadMessage, format!("this node has only {cores} cores, numbered from 0"))
-        }
         Ok(mut hello) => {
             return port.log_in(proof, hello.login.take(), is_marked, caller).map(|()| Some(hello));
         }
@@ -267,7 +265,7 @@ async fn read_client_hello(
     Err(refusal)
 }
 
-/// Reads a peer's hello. Returns `None` if the peer gave up, and an error if it must be refused. `level` is the feature
+/// Reads a peer's hello. Returns `None` if the peer gave up or must wait for a newer map, and an error if it must be refused. `level` is the feature
 /// level of the cluster; `own` describes this node's data directory; `cores_of` returns the number of cores of a node in
 /// the cluster.
 pub(super) async fn read_peer_hello(
@@ -302,24 +300,22 @@ pub(super) async fn read_peer_hello(
             ),
         ),
         Ok(hello) if hello.level < level => unsupported(hello.node, hello.level, level),
-        Ok(hello) if hello.wants_core >= ours.cores() => report(
-            ErrorCode::BadMessage,
-            format!(
-                "node {} requested core {}, but this node has only {} cores",
-                hello.node,
-                hello.wants_core,
-                ours.cores()
-            ),
-        ),
+        // One of the two has another number of cores than the other one's map says. The caller tries again.
+        Ok(hello)
+            if hello.wants_core >= ours.cores()
+                || cores_of(hello.node).is_some_and(|it| hello.core >= it) =>
+        {
+            return Ok(None);
+        }
         // Any node may ask for this node's identity, even one that is about to join.
         Ok(hello) if hello.purpose == Purpose::Identity && hello.relay_to.is_none() => {
             return Ok(Some(hello));
         }
-        Ok(hello) if cores_of(hello.node).is_none_or(|cores| hello.core >= cores) => report(
+        Ok(hello) if cores_of(hello.node).is_none() => report(
             ErrorCode::BadMessage,
             format!(
-                "node {} core {} is not in this node's cluster map; add a node with `ringkv serve --join`",
-                hello.node, hello.core
+                "node {} is not in this node's cluster map; add a node with `ringkv serve --join`",
+                hello.node
             ),
         ),
         Ok(hello) => match handshake::conflict((ours.node.id, own), (hello.node, &hello.store)) {

@@ -330,7 +330,7 @@ impl Peers {
                     {
                         self.refusals.log(report);
                     }
-                    pause = match self.belongs(self.config.node.id, self.core) {
+                    pause = match self.belongs(self.config.node.id, 0) {
                         true => (pause * 2).min(REDIAL_MAX),
                         false => REDIAL_AFTER_LEAVING,
                     };
@@ -340,7 +340,7 @@ impl Peers {
             self.lost(node);
             runtime::sleep(pause).await;
         }
-        if !self.belongs(node, core) {
+        if !self.belongs(node, 0) {
             tracing::info!(node, core, "a node has left the cluster");
         }
         self.dialled.borrow_mut().remove(&(node, core));

@@ -190,7 +190,7 @@ impl Driver {
         }
     }
 
-    /// Corrects this node's entry in the cluster map, if its addresses or its data directory have changed
+    /// Corrects this node's entry in the cluster map, if its addresses, its cores or its data directory have changed
     /// since the map was made.
     pub(super) async fn register_own_entry(self: Rc<Self>) {
         let own = own_entry(&self.config, self.data.dir_status().store.0);
@@ -312,6 +312,7 @@ async fn register(gateway: &Gateway, own: &NodeInfo, logged_at: &mut Instant) {
         Ok(_) => tracing::info!(
             node = own.id,
             peer = own.peer_addr,
+            cores = own.cores,
             "registered the addresses of this node with the cluster"
         ),
         Err(error) => {

@@ -1,5 +1,5 @@
 //! Identity of a data directory. It is written when a node first starts, and checked at every start: a node
-//! must never run on another node's data, nor with a number of cores or shards other than that of its files.
+//! must never run on another node's data, nor with a number of shards other than that of its files.
 //!
 //! Each directory also has a random id and a stage: see [`crate::data_dir::founding`].
 
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 mod compare;
+mod cores;
 mod fork;
 mod format;
 mod history;
@@ -25,8 +26,9 @@ mod scrub;
 pub use fork::{Forked, fork};
 
 use super::map_file::{self, MapFileError};
+use super::regroup::swap;
 use super::standing::Superseded;
-use super::{contents, log_owner, replica_owner};
+use super::{contents, listing, log_owner, replica_owner};
 use crate::cluster::level::Level;
 use crate::cluster::timeline::Timeline;
 use crate::config::{Config, EngineKind};
@@ -230,7 +232,7 @@ impl DataDir {
         if !is_known {
             data.change(|_| {})?;
         }
-        privacy::close(&data.path, config.cores());
+        privacy::close(&data.path, data.cores());
         Ok(data)
     }
 
@@ -245,7 +247,11 @@ impl DataDir {
             Err(damage @ DataDirError::Damaged { .. }) => damage,
             Err(error) => return Err(error),
         };
-        let logs = (0..config.cores()).map(|core| path.join(format!("core-{core}")).join("wal"));
+        let lock = lock(path)?;
+        swap::resume(path, |_| Ok(())).map_err(io("regroup the replicas in", path))?;
+        let found = listing::cores(path).map_err(io("read", path))?;
+        let cores = found.iter().map(|(number, _)| number.saturating_add(1)).fold(config.cores(), u32::max);
+        let logs = found.iter().map(|(_, core)| core.join("wal"));
         let store =
             logs.filter_map(|log| log_owner::read(&log).ok().flatten()).map(|owner| owner.store).next();
         let store = store.unwrap_or(StoreId(0));
@@ -253,8 +259,8 @@ impl DataDir {
         let labels = contents::labels(path).map_err(io("read", path))?;
         let timeline = labels.into_iter().filter_map(|label| Timeline::try_from(label).ok()).max();
         let timeline = timeline.unwrap_or_default();
-        let identity = Identity { store: Some(store), stage, timeline, logs: None, ..Identity::of(config) };
-        let lock = lock(path)?;
+        let identity =
+            Identity { store: Some(store), stage, timeline, cores, logs: None, ..Identity::of(config) };
         let data = DataDir { path: path.clone(), store, identity: Mutex::new(identity), _lock: lock };
         Ok((data, Some(damage)))
     }
@@ -288,7 +294,11 @@ impl DataDir {
         identity.stage.get_or_insert(if used { Stage::Founding } else { Stage::New });
         identity.format = identity.format.max(FORMAT);
         let is_known = found.as_ref() == Some(&identity);
-        Ok((DataDir { path, store, identity: Mutex::new(identity), _lock: lock }, is_known))
+        let data = DataDir { path, store, identity: Mutex::new(identity), _lock: lock };
+        if found.is_some() {
+            data.resume_regrouping()?;
+        }
+        Ok((data, is_known))
     }
 
     /// Returns the state to report to other nodes.
@@ -329,8 +339,7 @@ impl DataDir {
     pub fn save_map(&self, map: &ClusterMap) -> Result<(), DataDirError> {
         map_file::write(&self.path, map).map_err(io("save the cluster map in", &self.path))?;
         if self.identity().engine == Some(EngineKind::Memory) {
-            let cores = self.identity().cores;
-            (0..cores).for_each(|core| replica_owner::note_all_memory(&self.core(core), map.level));
+            (0..self.cores()).for_each(|core| replica_owner::note_all_memory(&self.core(core), map.level));
         }
         if self.identity().mapped {
             return Ok(());
@@ -445,7 +454,7 @@ impl DataDir {
 
     /// Returns the directory of a core.
     pub fn core(&self, core: u32) -> PathBuf {
-        self.path.join(format!("core-{core}"))
+        listing::core(&self.path, core)
     }
 
     /// Returns the directory of a core's log.

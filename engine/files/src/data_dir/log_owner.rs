@@ -143,7 +143,11 @@ pub fn has_segments(folder: &Path) -> io::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => Vec::new(),
         names => names?,
     };
-    Ok(names.iter().any(|name| name.ends_with(".wal") || name.ends_with(".tmp")))
+    Ok(names.iter().any(|name| is_segment(name)))
+}
+
+pub(super) fn is_segment(name: &str) -> bool {
+    name.ends_with(".wal") || name.ends_with(".tmp")
 }
 
 #[cfg(test)]

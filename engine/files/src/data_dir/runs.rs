@@ -226,6 +226,11 @@ pub fn is_copied(wal: &Path) -> bool {
     stamp::read::<()>(&wal.join(STAMP)).is_some_and(|((), is_original)| !is_original)
 }
 
+/// True if a log has a stamp, and is the original.
+pub fn is_original(wal: &Path) -> bool {
+    stamp::read::<()>(&wal.join(STAMP)).is_some_and(|((), is_original)| is_original)
+}
+
 /// Reads a file; `None` if it is missing or damaged.
 pub(super) fn read_checked<T: DeserializeOwned>(path: &Path) -> Option<T> {
     let bytes = fs::read(path).ok()?;

@@ -278,15 +278,18 @@ fn put_node(map: &mut ClusterMap, node: &NodeInfo) -> Result<(), ChangeError> {
         return nonsense("a node needs an id from 1 to 1048575 and at least one core");
     }
     match map.nodes.iter_mut().find(|known| known.id == node.id) {
-        // The number of cores determines on which core each replica lives.
-        Some(known) if known.cores != node.cores => nonsense(
-            "the number of cores of a node cannot be changed; give the node with the new number a new node.id: see \
-                 \"Change the number of cores\" in docs/operations.md",
+        Some(known) if known.cores != node.cores && map.level < level::REGROUPING => nonsense(
+            "the number of cores of a node cannot change until all nodes are upgraded; give node.cores the number that \
+             `ringkv admin map` shows, and empty the new data directory",
         ),
         Some(known) => {
             // Only operators may change this field.
             let leaving = known.leaving;
             *known = NodeInfo { leaving, ..node.clone() };
+            for shard in &mut map.shards {
+                let own = shard.replicas.iter_mut().filter(|replica| replica.node == node.id);
+                own.for_each(|replica| replica.core = placement::core_of(shard.id, node.cores));
+            }
             Ok(())
         }
         None => {

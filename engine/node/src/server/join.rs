@@ -8,10 +8,10 @@ use std::sync::Arc;
 use net::map::ClusterMap;
 
 use super::{ServeError, start_failed};
-use crate::cluster::level::{FLOOR, Level};
+use crate::cluster::level::{FLOOR, Level, REGROUPING};
 use crate::cluster::placement;
 use crate::cluster::timeline::Timeline;
-use crate::config::Config;
+use crate::config::{Config, ConfigError};
 use crate::data_dir::founding::Decision;
 use crate::data_dir::identity::{DataDir, Stage};
 use crate::data_dir::permission;
@@ -166,6 +166,15 @@ fn find_cluster(
     let (stage, founders, timeline) = match decision {
         Decision::Founder { founders } if founders.len() == 1 && config.cluster.replicas > 1 => {
             return Err(ServeError::TooFewNodes { replicas: config.cluster.replicas });
+        }
+        Decision::Founder { founders }
+            if founders.len() > 1 && level < REGROUPING && !config.lists_own_cores() =>
+        {
+            let why = format!(
+                "the cluster would begin at feature level {level}, where a node cannot tell the others its cores; give node.cores a \
+                 number, and write it as `cores` into the node's entry in [[cluster.nodes]] on all nodes"
+            );
+            return Err(ConfigError::Invalid { key: "node.cores", why }.into());
         }
         Decision::Founder { founders } => {
             tracing::info!(node = config.node.id, nodes = ?founders.keys(), "creating the cluster with these nodes");

@@ -12,11 +12,11 @@ use std::io;
 use net::map::{ClusterMap, ShardInfo};
 use net::transport::runtime;
 use raft::{Index, Term};
-use wal::disk::{Io, RealDisk};
+use wal::disk::{Fill, Io, RealDisk};
 use wal::{Recovered, Remains, StreamState, Wal};
 
 use super::waits::DISK;
-use super::{CoreSetup, ServeError, random_seed};
+use super::{CoreSetup, ServeError, random_seed, wal_config};
 use crate::cluster::{placement, replica_id};
 use crate::config::WalIo;
 use crate::core::ReplicaSeed;
@@ -82,7 +82,7 @@ impl CoreSetup {
         let log = self.data.wal(core);
         let step = self.waits.begin(format!("reading the log in {}", log.display()), DISK);
         let replaces_lost = self.examine_log()?;
-        let (disk, mut recovered) = RealDisk::open(&log, &self.wal_config(), self.wal_io())
+        let (disk, mut recovered) = RealDisk::open(&log, &wal_config(&self.config, core), self.wal_io())
             .await
             .map_err(|source| ServeError::Wal { core, source })?;
         let segments = Segments::of(&log, &recovered).map_err(begin)?;
@@ -94,7 +94,7 @@ impl CoreSetup {
         let mut found = self.found(&recovered, replaces_lost)?;
         self.report(&recovered);
         let mut remains = self.remains(&mut found, &recovered);
-        let mut wal = Wal::new(self.wal_config(), recovered);
+        let mut wal = Wal::new(wal_config(&self.config, core), recovered);
         for (shard, generation) in found.duplicates() {
             self.replica_dirs.set_aside(shard, generation).map_err(|error| failed(shard, &error))?;
             found.seal((shard, generation));
@@ -425,19 +425,33 @@ fn failed(shard: u32, error: &impl Error) -> ServeError {
 /// a log without any counts as missing at the next start.
 pub(super) async fn flush(wal: &mut Wal, disk: &RealDisk) -> io::Result<()> {
     let mut tries = 0;
+    let wait = |error| {
+        // Another segment may have been freed in the meantime, or disk space for this one.
+        tries += 1;
+        space::pause_for_room("creating the log", &error, tries);
+        Ok(())
+    };
+    flush_as(wal, disk, Fill::Zeros, wait).await
+}
+
+/// Like [`flush`], with this way to prepare segments. If the disk has no room for one, `on_full` waits or fails.
+pub(super) async fn flush_as(
+    wal: &mut Wal,
+    disk: &RealDisk,
+    fill: Fill,
+    mut on_full: impl FnMut(io::Error) -> io::Result<()>,
+) -> io::Result<()> {
     while wal.flushed_lsn() < wal.end_lsn() || wal.disk_bytes() == 0 {
         if let Some(batch) = wal.poll_write() {
             let id = batch.id;
             disk.write(batch).await?;
             wal.on_written(id);
         } else if let Some(task) = wal.poll_segment_task() {
-            match disk.run_segment_task(&task).await {
-                Ok(()) => wal.on_segment_task_done(task),
+            match disk.run_segment_task_as(&task, fill).await {
+                Ok(done) => wal.on_segment_task_done(done),
                 Err(error) if space::is_lacking(&error) => {
-                    // Another segment may have been freed in the meantime, or disk space for this one.
                     wal.on_segment_task_failed(task);
-                    tries += 1;
-                    space::pause_for_room("creating the log", &error, tries);
+                    on_full(error)?;
                 }
                 Err(error) => return Err(error),
             }

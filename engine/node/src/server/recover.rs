@@ -294,12 +294,13 @@ impl Recovery {
     /// Finds out what is left on this node. Reads all data; calls `on_read` with each shard before its data are read.
     /// The recovery leaves out the entries `skips`, each given by its shard and its index. It then also runs if no disk is lost.
     pub fn examine(
-        config: Config,
+        mut config: Config,
         skips: &[(u32, u64)],
         on_read: &dyn Fn(u32),
     ) -> Result<Recovery, RecoverError> {
         let alone = lock_contents(&config.node.data_dir)?;
         let (data, damage) = DataDir::examine(&config)?;
+        config.set_cores(data.cores());
         // This is an emergency, and even examining the data takes some space.
         space::release_reserve(&config).map_err(io_error(&config.node.data_dir))?;
         let shared = open_shared(&config, None)?;

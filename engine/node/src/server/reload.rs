@@ -25,7 +25,7 @@ impl Reload {
     pub fn run(&mut self) {
         let path = &self.started.origin.path;
         let newer = match Config::load(path) {
-            Ok(newer) => Arc::new(newer),
+            Ok(newer) => Arc::new(newer.with_cores(self.started.cores())),
             Err(error) => return refuse(&error),
         };
         let changed = self.current.changes(&newer).live;

@@ -7,6 +7,7 @@ use super::world::{Happening, World};
 use crate::core::ConnectionId;
 use net::protocol::{AdminOp, Op, Request};
 use net::types::RequestId;
+use wal::disk::sim::SimDisk;
 
 /// Faults, their ends, and operator actions.
 #[derive(Clone, Debug)]
@@ -175,7 +176,7 @@ impl World {
                 self.network.cut(ways, false);
             }
             Chaos::SlowDisk => self.slow_disk(),
-            Chaos::FastDisk(node, core) => self.nodes[*node].cores[*core].disk.set_slow(1),
+            Chaos::FastDisk(node, core) => self.repair_disk(*node, *core, |disk| disk.set_slow(1)),
             Chaos::FullDisk => {
                 let (node, core) = self.some_core();
                 note!(self.now, self.nodes[node].id, core, "full disk");
@@ -184,7 +185,7 @@ impl World {
                     self.ends_after(3_000 * MS, Chaos::FreeDisk(node, core));
                 }
             }
-            Chaos::FreeDisk(node, core) => self.nodes[*node].cores[*core].disk.set_full(false),
+            Chaos::FreeDisk(node, core) => self.repair_disk(*node, *core, |disk| disk.set_full(false)),
             Chaos::Jump => {
                 let node = self.streams.clock.index(self.nodes.len());
                 let max = self.setup.plan.time.skew_ms.max(1_000);
@@ -217,6 +218,11 @@ impl World {
             Chaos::Rush => self.rush(),
         }
         Ok(())
+    }
+
+    /// Ends a fault of a disk, if the node still has that core.
+    fn repair_disk(&mut self, node: usize, core: usize, repair: fn(&mut SimDisk)) {
+        self.nodes[node].cores.get_mut(core).into_iter().for_each(|slot| repair(&mut slot.disk));
     }
 
     fn slow_disk(&mut self) {
@@ -439,7 +445,7 @@ impl World {
         if !self.nodes[node].up {
             return;
         }
-        let core = self.core_of(shard);
+        let core = self.nodes[node].core_of(shard);
         note!(self.now, self.nodes[node].id, core, "admin", shard = shard, op = op_number(op));
         let request = Request { id: RequestId(u64::MAX), shard, epoch: 1, namespace: 0, op: Op::Admin(op) };
         self.push_request(node, ADMIN, request);

@@ -291,7 +291,7 @@ impl World {
             Some(leader) if !anywhere && !doubts => leader,
             _ => self.workload.rng.index(self.nodes.len()),
         };
-        let own = self.core_of(shard);
+        let own = self.nodes[node].core_of(shard);
         let cores = self.nodes[node].cores.len();
         (node, if self.workload.rng.chance(700_000) { own } else { self.workload.rng.index(cores) })
     }

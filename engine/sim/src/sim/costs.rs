@@ -37,6 +37,7 @@ impl World {
         let core = rng.index(self.nodes[one].cores.len());
         for (place, node) in self.nodes.iter_mut().enumerate() {
             if place == one || (is_wide && rng.coin()) {
+                let core = core % node.cores.len();
                 node.cores[core].cost = cost;
                 note!(self.now, node.id, core, "cost", times = cost);
             }

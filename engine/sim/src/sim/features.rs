@@ -4,9 +4,8 @@ use std::ops::Range;
 
 use super::rng::Rng;
 
-/// The seeds that may have the features from [`Feature::Dumps`] on. Tests name lower seeds, and a new feature would change their
-/// runs. The higher ones are those of restored clusters, which are parts of these runs.
-const LATER_SEEDS: Range<u64> = 100_000_000..1 << 48;
+/// The seeds of restored clusters begin here. Their runs are parts of those of lower seeds.
+const RESTORED_SEEDS: u64 = 1 << 48;
 
 /// A part that some runs have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,10 +33,12 @@ pub enum Feature {
     Pops,
     /// Redis connections with pipelines. Only seeds with transactions have them.
     Connections,
+    /// Nodes start with other numbers of cores.
+    Regrouping,
 }
 
 /// The name of each feature, and its share of the seeds in parts per million.
-const ALL: [(Feature, &str, u64); 13] = [
+const ALL: [(Feature, &str, u64); 14] = [
     (Feature::Overload, "overload", 80_000),
     (Feature::Surge, "surge", 80_000),
     (Feature::Growth, "growth", 80_000),
@@ -51,6 +52,7 @@ const ALL: [(Feature, &str, u64); 13] = [
     (Feature::Loads, "loads", 250_000),
     (Feature::Pops, "pops", 80_000),
     (Feature::Connections, "connections", 600_000),
+    (Feature::Regrouping, "regrouping", 200_000),
 ];
 
 impl Feature {
@@ -65,14 +67,21 @@ impl Feature {
         let mut rng = Rng::new(seed, "features");
         let drawn = ALL.map(|(feature, _, share)| rng.chance(share).then_some(feature));
         drawn.contains(&Some(self))
-            && (!self.is_later() || LATER_SEEDS.contains(&seed))
+            && self.possible_seeds().contains(&seed)
             && (!matches!(self, Feature::Dumps | Feature::Connections)
                 || drawn.contains(&Some(Feature::Transactions)))
             && (self == Feature::Overload || !drawn.contains(&Some(Feature::Overload)))
     }
 
-    fn is_later(self) -> bool {
-        matches!(self, Feature::Dumps | Feature::Loads | Feature::Pops | Feature::Connections)
+    /// A new feature begins above the seeds that tests name, because it would change their runs.
+    fn possible_seeds(self) -> Range<u64> {
+        match self {
+            Feature::Dumps | Feature::Loads | Feature::Pops | Feature::Connections => {
+                100_000_000..RESTORED_SEEDS
+            }
+            Feature::Regrouping => 200_000_000..RESTORED_SEEDS,
+            _ => 0..u64::MAX,
+        }
     }
 
     /// Returns a seed without any feature.
@@ -84,8 +93,7 @@ impl Feature {
 
     /// Returns the seeds that have the feature, from this one on.
     pub fn seeds(self, first: u64) -> impl Iterator<Item = u64> {
-        let seeds =
-            if self.is_later() { first.max(LATER_SEEDS.start)..LATER_SEEDS.end } else { first..u64::MAX };
-        seeds.filter(move |seed| self.is_in(*seed))
+        let Range { start, end } = self.possible_seeds();
+        (first.max(start)..end).filter(move |seed| self.is_in(*seed))
     }
 }

@@ -26,7 +26,7 @@ pub struct Away {
     /// The log, with the owner that its directory names.
     log: Option<(SimDisk, Option<Owner>)>,
     /// The replicas.
-    engines: Vec<(Held, Arc<SimEngine>)>,
+    pub engines: Vec<(Held, Arc<SimEngine>)>,
 }
 
 impl CoreSlot {
@@ -96,7 +96,7 @@ impl World {
             self.take_log_away(node, core, None);
         } else if rng.chance(plan.exchanged) {
             let other = rng.index(self.nodes.len());
-            let from = &self.nodes[other].cores[core];
+            let from = &self.nodes[other].cores[core % self.nodes[other].cores.len()];
             let foreign = (from.disk.clone(), from.owner);
             // The other node may have been given this node's own log. The start would accept that copy, and
             // writes to it would be lost.

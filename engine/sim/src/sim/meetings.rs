@@ -187,7 +187,7 @@ impl World {
         let nodes = members.fold(0, |all, id| all | 1 << node_of(id.0));
         let is_full = |replica: &Replica| {
             let node = &self.nodes[index_of(node_of(replica.raft.id().0))];
-            node.is_full || node.cores[self.core_of(shard)].disk.is_full()
+            node.is_full || node.cores[node.core_of(shard)].disk.is_full()
         };
         let states: [bool; STATES.len()] = [
             plan.is_none_or(|plan| plan.split.is_some()) || any(&|it| it.splits.expects_split(&it.raft)),

@@ -169,6 +169,8 @@ pub struct Setup {
     pub compactions: Option<u64>,
     /// True if the logs always pause as on a node with many busy cores.
     pub has_crowded_disks: bool,
+    /// True if nodes start with other numbers of cores.
+    pub regroups: bool,
     /// Set in a run whose work takes measured times.
     pub(super) scale: Option<super::scale::Scale>,
     pub losses: Losses,
@@ -194,7 +196,7 @@ impl Setup {
     }
 
     /// Returns the settings of a core.
-    pub fn core_config(&self, node: u64, core: u32, level: Level) -> CoreConfig {
+    pub fn core_config(&self, node: u64, (core, cores): (u32, u32), level: Level) -> CoreConfig {
         let plan = &self.plan;
         // Overload must meet the default limits. Low ones would bound the backlog by themselves.
         let (inflight_bytes_max, timeout_ms) = match () {
@@ -206,7 +208,7 @@ impl Setup {
             node,
             store: 0,
             core,
-            cores: plan.cores,
+            cores,
             raft: plan.raft_of(node),
             key_bytes_max: 256,
             value_bytes_max: 8 << 10,
@@ -256,7 +258,7 @@ impl Setup {
 }
 
 impl CoreSlot {
-    fn new(plan: &Plan, rng: &mut Rng) -> CoreSlot {
+    pub(super) fn new(plan: &Plan, rng: &mut Rng) -> CoreSlot {
         CoreSlot {
             disk: SimDisk::new(plan.disk.speed, rng.next()),
             flipped: BTreeSet::new(),
@@ -290,7 +292,7 @@ impl CoreSlot {
 
     /// Writes everything that is queued, and creates a segment if there is none. The disk is made non-full,
     /// because otherwise the node could not start.
-    fn flush(&mut self, wal: &mut Wal) {
+    pub(super) fn flush(&mut self, wal: &mut Wal) {
         self.disk.set_full(false);
         while wal.flushed_lsn() < wal.end_lsn() || wal.disk_bytes() == 0 {
             while let Some(task) = wal.poll_segment_task() {
@@ -396,13 +398,14 @@ impl Node {
         // A new disk has only the map of the configuration. In a restored cluster, its shards may have other slots.
         let map =
             self.map.clone().unwrap_or_else(|| Arc::new(placement::cluster_map(&setup.plan.configuration())));
-        for core in 0..setup.plan.cores {
+        let cores = self.core_count();
+        for core in 0..cores {
             let place = usize_of(core);
             let owner = Owner { store: self.directory.store, core, replaces_lost: false };
             self.cores[place].owner = Some(owner);
             let (stage, misread) = (self.directory.stage, self.misreads);
             let level = self.level;
-            let starting = Starting { map: &map, node: self.id, core, level, stage, misread };
+            let starting = Starting { map: &map, node: self.id, core, cores, level, stage, misread };
             self.cores[place].start(setup, &starting, rng)?;
             self.directory.logs.insert(core);
         }
@@ -426,6 +429,15 @@ impl Node {
         }
         // After the engines, so that the file that a pass was writing is left behind.
         self.collector = Collector::default();
+    }
+
+    pub fn core_count(&self) -> u32 {
+        u32::try_from(self.cores.len()).expect("few cores")
+    }
+
+    /// Returns the core that has the replica of a shard.
+    pub fn core_of(&self, shard: u32) -> usize {
+        usize_of(placement::core_of(shard, self.core_count()))
     }
 
     /// Returns the cores of the process.

@@ -11,6 +11,7 @@ use wal::disk::sim::SimDisk;
 
 use super::chaos::Chaos;
 use super::folders::Away;
+use super::node::CoreSlot;
 use super::plan::MS;
 use super::rng::Rng;
 use super::store::Image;
@@ -103,6 +104,11 @@ impl World {
         disks.set_back.insert(index);
         let mut rng = disks.rng.fork();
         node.map = copy.map;
+        if node.cores.len() != copy.cores.len() {
+            node.replace_cores(
+                copy.cores.iter().map(|_| CoreSlot::new(&self.setup.plan, &mut rng)).collect(),
+            );
+        }
         let mut forgets = false;
         for (slot, (disk, images)) in node.cores.iter_mut().zip(copy.cores) {
             (slot.disk, slot.segments) = (disk, Arc::default());

@@ -266,9 +266,13 @@ impl World {
         if !self.nodes[to.0].up || self.network.is_cut(from.0, to.0) {
             return;
         }
-        // Nodes accept no connections from nodes that are not in their map.
+        // Nodes accept no connections from cores that are not in their map.
         let map = self.nodes[to.0].map.as_deref().unwrap_or(&self.setup.map);
-        if map.node(self.nodes[from.0].id).is_none() {
+        if map.node(self.nodes[from.0].id).is_none_or(|node| from.1 >= usize_of(node.cores)) {
+            return;
+        }
+        // Nor for a core that they no longer have.
+        if to.1 >= self.nodes[to.0].cores.len() {
             return;
         }
         // Nor from nodes that do not support their feature level.
@@ -465,7 +469,7 @@ impl World {
             children.extend(made);
         }
         for (shard, engine) in children {
-            let core = self.core_of(shard);
+            let core = self.nodes[place.node].core_of(shard);
             self.nodes[place.node].cores[core].add_child(shard, engine);
         }
         Ok(Event::Applied(done))
@@ -475,7 +479,8 @@ impl World {
     pub(super) fn on_task(&mut self, place: Place, task: Task) -> Verdict {
         let is_current = self.is_current(place);
         let is_full = self.nodes[place.node].is_full;
-        let slot = &mut self.nodes[place.node].cores[place.core];
+        // Only an arrival outlives its process, whose core may be gone.
+        let slot = &mut self.nodes[place.node].cores[if is_current { place.core } else { 0 }];
         let event = match task {
             Task::Arrive { replica, offer, image } => {
                 self.on_arrival(place, replica, offer, &image);
@@ -527,7 +532,7 @@ impl World {
     fn check_reply(&self, place: Place, reply: &Reply) -> Verdict {
         let Some(asked) = self.workload.asked(reply.id) else { return Ok(()) };
         // Check the answer of the shard's own core only, not of a core that forwards it.
-        if self.core_of(asked.shard) != place.core {
+        if self.nodes[place.node].core_of(asked.shard) != place.core {
             return Ok(());
         }
         asked.check(&self.oracle, self.nodes[place.node].id, reply)

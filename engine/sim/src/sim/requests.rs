@@ -37,13 +37,13 @@ impl World {
         connection: ConnectionId,
         request: Request,
     ) {
-        let (core, request) = (self.core_of(request.shard), Box::new(request));
+        let (core, request) = (self.nodes[node].core_of(request.shard), Box::new(request));
         self.after(delay, Happening::Request { node, core, connection, request });
     }
 
     /// Puts a request into the inbox of its shard's core at once.
     pub(super) fn push_request(&mut self, node: usize, connection: ConnectionId, request: Request) {
-        let place = self.place(node, self.core_of(request.shard));
+        let place = self.place(node, self.nodes[node].core_of(request.shard));
         self.push(place, Event::Request { origin: place.origin(connection), request });
     }
 }

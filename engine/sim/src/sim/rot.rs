@@ -117,7 +117,7 @@ impl World {
         // A voter that is down, or whose start has met damage, may have been the intact one at the decision.
         let all_run = voters.iter().all(|voter| {
             let node = &self.nodes[index_of(replica_id::node_of(voter.0))];
-            let slot = &node.cores[self.core_of(shard)];
+            let slot = &node.cores[node.core_of(shard)];
             self.member(shard, *voter).is_some()
                 && !node.misreads
                 && !slot.unopenable.contains(&(shard, replica_id::generation_of(voter.0)))
@@ -202,7 +202,8 @@ impl World {
 
     /// Returns the engine of a member, if it runs.
     pub(super) fn engine_of(&self, shard: u32, id: raft::NodeId) -> Option<Arc<SimEngine>> {
-        let slot = &self.nodes[index_of(replica_id::node_of(id.0))].cores[self.core_of(shard)];
+        let node = &self.nodes[index_of(replica_id::node_of(id.0))];
+        let slot = &node.cores[node.core_of(shard)];
         Some(slot.hosted.get(&self.member(shard, id)?.id)?.engine.clone())
     }
 

@@ -88,7 +88,7 @@ impl World {
 
     /// True if a node has no room for a snapshot beside the database of its halted replica.
     fn lacks_room(&self, node: usize, offer: SnapshotOffer) -> bool {
-        let engine = self.nodes[node].cores[self.core_of(offer.shard)]
+        let engine = self.nodes[node].cores[self.nodes[node].core_of(offer.shard)]
             .engines
             .get(&(offer.shard, generation_of(offer.to)));
         self.setup.losses.has_small_disks
@@ -131,7 +131,8 @@ impl World {
             None => self.take_snapshot(place, replica)?,
         };
         let mut image = image.filter(|image| image.applied().index >= offer.index_min);
-        let receiver = self.place(index_of(offer.node), self.core_of(offer.shard));
+        let receiver =
+            self.place(index_of(offer.node), self.nodes[index_of(offer.node)].core_of(offer.shard));
         if image.take_if(|_| self.lacks_room(receiver.node, offer)).is_some() {
             self.push(receiver, Event::NoRoom { shard: offer.shard, short_bytes: 0 });
         }
@@ -149,8 +150,8 @@ impl World {
 
     /// Queues the start or the end of a transfer, which needs no turn of its own.
     fn tell_receiver(&mut self, offer: SnapshotOffer, image: &Image, input: fn(Arrival) -> Event) {
-        let slot = &mut self.nodes[index_of(offer.node)].cores[usize_of(offer.core)];
-        if slot.running.is_some() {
+        let slot = self.nodes[index_of(offer.node)].cores.get_mut(usize_of(offer.core));
+        if let Some(slot) = slot.filter(|slot| slot.running.is_some()) {
             slot.inbox.push_back(input(Arrival {
                 shard: offer.shard,
                 term: offer.term,
@@ -168,7 +169,8 @@ impl World {
     ) {
         let to = index_of(offer.node);
         let fails = !self.healed && self.streams.store.chance(self.setup.plan.store.transfer_fails);
-        let arrives = self.nodes[to].up && !self.network.is_cut(place.node, to) && !fails;
+        let has_core = offer.core < self.nodes[to].core_count();
+        let arrives = self.nodes[to].up && has_core && !self.network.is_cut(place.node, to) && !fails;
         if arrives {
             let receiver = self.place(to, usize_of(offer.core));
             let name =

@@ -40,6 +40,8 @@ pub struct Streams {
     pub links: Rng,
     /// The operator who lets the cluster grow.
     pub growth: Rng,
+    /// Changes of the cores.
+    pub regroupings: Rng,
 }
 
 impl Streams {
@@ -64,6 +66,7 @@ impl Streams {
             users: stream("users"),
             links: stream("links"),
             growth: stream("growth"),
+            regroupings: stream("regroupings"),
         }
     }
 }

@@ -174,7 +174,7 @@ impl World {
         let nodes: Vec<Node> = (1..=plan.nodes + plan.members.joiners)
             .map(|id| Node::new(id, &plan, &mut streams.clock, &mut streams.disk))
             .collect();
-        let cores = usize::try_from(plan.cores).expect("few");
+        let cores = usize_of(plan.cores.max(super::regroup::CORES_MAX));
         let mut workload = Workload::new(&plan, stream("workload"), stream("expiring"));
         World {
             now: 0,
@@ -212,6 +212,7 @@ impl World {
                 has_stalls,
                 compactions: super::Feature::Compactions.is_in(seed).then_some(seed),
                 has_crowded_disks: super::Feature::Crowd.is_in(seed),
+                regroups: super::Feature::Regrouping.is_in(seed),
                 scale: None,
                 losses: super::harm::Losses::draw(seed),
                 has_small_buffers: watchers.has_small_buffers,
@@ -319,7 +320,7 @@ impl World {
                 // A node may restart while a request of a lost connection is on its way.
                 let is_lost = connection == overload::CONNECTION && !self.load.awaits(request.id);
                 if self.nodes[node].up && !is_lost {
-                    let place = self.place(node, core);
+                    let place = self.place(node, core % self.nodes[node].cores.len());
                     self.note_wait(place, &request);
                     self.push(place, Event::Request { origin: place.origin(connection), request: *request });
                 }
@@ -344,14 +345,9 @@ impl World {
         Place { node, core, life: self.nodes[node].life }
     }
 
-    /// Returns the core that has the replica of a shard, on every node.
-    pub fn core_of(&self, shard: u32) -> usize {
-        usize_of(placement::core_of(shard, self.setup.plan.cores))
-    }
-
     /// Returns the replica of a shard on a running node.
     pub fn replica_on(&self, node: usize, shard: u32) -> Option<&Replica> {
-        self.nodes[node].cores[self.core_of(shard)].running.as_ref()?.replica(shard)
+        self.nodes[node].cores[self.nodes[node].core_of(shard)].running.as_ref()?.replica(shard)
     }
 
     /// Returns the replicas of a shard on all running nodes.
@@ -372,6 +368,7 @@ impl World {
             return Ok(());
         }
         self.mislay(node);
+        self.regroup(node)?;
         note!(self.now, self.nodes[node].id, 0, "start", life = self.nodes[node].life + 1);
         let Self { nodes, setup, streams, .. } = self;
         if let Err(why) = nodes[node].start(setup, self.now, &mut streams.executor) {
@@ -449,6 +446,7 @@ impl World {
             self.watch_users(place)?;
             self.keep_routes(place)?;
             self.watch_growth(place);
+            self.register_cores(place);
             self.use_lists(place);
             self.watch_states();
         }

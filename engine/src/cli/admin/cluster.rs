@@ -59,10 +59,11 @@ pub async fn would_join(node: &NodeInfo, Access { cluster, output }: Access) -> 
     let client = cluster.connect().await?;
     match client.cluster(ClusterOp::Map { epoch: None }).await {
         Ok(account) => {
+            let known = account.map.as_ref().and_then(|map| map.node(node.id));
+            let node = &NodeInfo { cores: known.unwrap_or(node).cores, ..node.clone() };
             if let Some(why) = account.map.as_ref().and_then(|map| account::cannot_join(node, map)) {
                 return refused(META_SHARD, &ClientError::Refused(Refusal::Conflict { why }), CHECK);
             }
-            let known = account.map.as_ref().and_then(|map| map.node(node.id));
             output.show(&account::would_join_json(node, known), || account::would_join(node, known));
             Ok(ExitCode::SUCCESS)
         }

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use engine_node::host::descriptors::Share;
+
 use super::*;
 use crate::cli::settings::{self, Node, SHIPPED, Settings};
 
@@ -45,7 +47,7 @@ fn sized_by(size: fn(&Config, &Request) -> Sizing, nodes: u16, request: Request)
     let parse = |document: &DocumentMut| Config::parse(&document.to_string(), Path::new("test")).unwrap();
     let sizing = size(&parse(&document), &request);
     sizing.fill(&mut document);
-    (parse(&document), sizing.report)
+    (parse(&document).with_cores(sizing.config.cores()), sizing.report)
 }
 
 fn shape(nodes: u16, request: Request) -> (u32, u32) {
@@ -75,18 +77,20 @@ fn only_a_node_with_its_own_host_asks_for_pinning() {
     assert!(pins(1, alone) && !pins(1, Request { machine: None, ..alone }));
     let container = alone.machine.map(|machine| Machine { is_container: true, ..machine });
     assert!(!pins(1, Request { machine: container, ..alone }));
-    assert!(sized_by(size_joining, 1, alone).0.node.pin);
+    assert!(sized_by(size_added, 1, alone).0.node.pin);
     assert!(!pins(3, alone) && !pins(1, Request { sharers: 2, ..alone }));
     assert!(!pins(1, Request { no_pin: true, ..alone }));
-    assert!(pins(1, Request { cores: Some(8), ..alone }));
-    let (config, report) = sized(1, Request { cores: Some(9), ..alone });
+    assert!(pins(1, Request { cores: Some(Cores::Fixed(8)), ..alone }));
+    let (config, report) = sized(1, Request { cores: Some(Cores::Fixed(9)), ..alone });
     assert!(!config.node.pin && report.contains("pin     false: there are more cores than CPUs"), "{report}");
 }
 
 #[test]
 fn small_and_unknown_machines_get_the_shipped_file() {
     let base = Config::parse(SHIPPED, Path::new("test")).unwrap();
-    for request in [Request { sharers: 3, ..on(2, 24 * GIB) }, Request { machine: None, ..on(1, 1) }] {
+    for request in
+        [Request { sharers: 3, ..on(2, 24 * GIB) }, Request { machine: None, sharers: 3, ..on(1, 1) }]
+    {
         let mut document = settings::shipped();
         size(&base, &request).fill(&mut document);
         assert_eq!(document.to_string(), SHIPPED);
@@ -94,32 +98,22 @@ fn small_and_unknown_machines_get_the_shipped_file() {
 }
 
 #[test]
-fn founders_on_different_machines_agree() {
-    for (cpus, memory_bytes) in [(1, GIB), (16, 4 * GIB), (64, 512 * GIB)] {
+fn founders_on_different_machines_agree_on_the_shards() {
+    for (cpus, memory_bytes, cores) in [(1, GIB, 1), (16, 4 * GIB, 4), (64, 512 * GIB, 32)] {
         let request = Request { decides_for_all: false, ..on(cpus, memory_bytes) };
-        assert_eq!(shape(3, request), (1, 16));
-        assert_eq!(shape(3, Request { cores: Some(8), ..request }), (8, 16));
-        let (_, report) = sized(3, Request { cores: Some(8), ..request });
-        assert!(report.contains("--shards 24 on every node"), "{report}");
+        assert_eq!(shape(3, request), (cores, 16));
+        let (config, report) = sized(3, Request { cores: Some(Cores::Fixed(8)), ..request });
+        assert!(config.cluster.shards == 16 && report.contains("--shards 24 on every node"), "{report}");
     }
-    let (_, report) = sized(3, Request { decides_for_all: false, ..on(16, 64 * GIB) });
-    assert!(report.contains("--cores 12 on every node"), "{report}");
-    let machine = machine(16, 64 * GIB).map(|machine| Machine { lockable_cores: 1, ..machine });
-    let (_, report) = sized(3, Request { decides_for_all: false, machine, ..on(1, 1) });
-    assert!(report.contains("--cores 12 on every node"), "{report}");
 }
 
 #[test]
-fn a_joining_node_takes_half_of_the_cpus() {
-    let joining = |request| {
-        let (config, _) = sized_by(size_joining, 1, request);
-        (config.cores(), config.cluster.shards)
-    };
-    assert_eq!(
-        [1, 3, 4, 6, 64].map(|cpus| joining(on(cpus, 2 * GIB))),
-        [1, 1, 2, 3, 4].map(|cores| (cores, 16))
-    );
-    assert_eq!(joining(Request { cores: Some(8), ..on(2, 64 * GIB) }), (8, 16));
+fn cores_follow_a_machine_that_no_other_node_shares() {
+    let is_auto = |request| sized(1, request).0.has_auto_cores();
+    let (alone, shared) = (on(8, 16 * GIB), Request { sharers: 2, ..on(8, 16 * GIB) });
+    assert!(is_auto(alone) && is_auto(Request { machine: None, ..alone }));
+    assert!(!is_auto(shared) && is_auto(Request { cores: Some(Cores::Auto), ..shared }));
+    assert!(!is_auto(Request { cores: Some(Cores::Fixed(2)), ..alone }));
 }
 
 #[test]
@@ -143,23 +137,24 @@ fn two_to_four_peers_count() {
 
 #[test]
 fn options_are_obeyed() {
-    let request = Request { cores: Some(5), shards: Some(7), memory_bytes: Some(20 * GIB), ..on(2, GIB) };
+    let request =
+        Request { cores: Some(Cores::Fixed(5)), shards: Some(7), memory_bytes: Some(20 * GIB), ..on(2, GIB) };
     let (config, _) = sized(3, request);
     assert_eq!((config.cores(), config.cluster.shards), (5, 7));
     assert!((19 * GIB..=20 * GIB).contains(&examine::needed_memory_bytes(&config)));
-    assert_eq!(shape(9, Request { cores: Some(512), ..on(2, GIB) }), (512, SHARDS_MAX));
+    assert_eq!(shape(9, Request { cores: Some(Cores::Fixed(512)), ..on(2, GIB) }), (512, SHARDS_MAX));
 }
 
 #[test]
 fn the_scarcest_resource_limits_the_cores() {
-    let large = machine(64, 512 * GIB).unwrap();
+    let large = machine(128, 512 * GIB).unwrap();
     for (machine, why) in [
-        (Machine { memory_bytes: Some(4 * GIB), ..large }, "memory for no more"),
+        (Machine { memory_bytes: Some(8 * GIB), ..large }, "memory for no more"),
         (Machine { physical_cores: 4, ..large }, "each physical core"),
         (Machine { lockable_cores: 16, ..large }, "locked memory"),
         (Machine { open_files: 4096, ..large }, "open files"),
     ] {
-        let (config, report) = sized(3, Request { machine: Some(machine), ..on(1, 1) });
+        let (config, report) = sized(3, Request { machine: Some(machine), sharers: 2, ..on(1, 1) });
         assert!((2..=16).contains(&config.cores()) && report.contains(why), "{report}");
         let share = Share::of_config(&config, machine.open_files);
         assert!(!share.is_short && share.connections >= 512, "{share}");
@@ -174,7 +169,7 @@ fn the_scarcest_resource_limits_the_cores() {
 #[test]
 fn unsuitable_options_are_pointed_out() {
     let good = Request {
-        cores: Some(2),
+        cores: Some(Cores::Fixed(2)),
         shards: Some(6),
         memory_bytes: Some(8 * GIB),
         sharers: 3,
@@ -182,14 +177,14 @@ fn unsuitable_options_are_pointed_out() {
     };
     assert!(!sized(3, good).1.contains("but"));
     for (request, warning) in [
-        (Request { cores: Some(3), ..good }, "only 6 CPUs, divided among 3 nodes"),
+        (Request { cores: Some(Cores::Fixed(3)), ..good }, "only 6 CPUs, divided among 3 nodes"),
         (Request { shards: Some(5), ..good }, "6 cores, so some of them will lead no shard"),
         (Request { memory_bytes: Some(9 * GIB), ..good }, "only 24576 MiB, divided among 3 nodes"),
     ] {
         let (_, report) = sized(3, request);
         assert!(report.contains(warning), "{report}");
     }
-    let (_, report) = sized_by(size_joining, 1, on(8, GIB));
+    let (_, report) = sized_by(size_added, 1, Request { cores: Some(Cores::Fixed(4)), ..on(8, GIB) });
     assert!(
         report.contains("fewer cores with --cores") && report.contains("shards  the running"),
         "{report}"

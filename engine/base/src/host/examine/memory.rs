@@ -263,7 +263,10 @@ mod tests {
             let needs = Needs::with_peers(&config, 2);
             let row = format!("| {cores} | {} | {} |", needs.caches / MIB, needs.total().div_ceil(MIB));
             assert!(manual.contains(&row), "{row}");
-            assert!(cores > 1 || needs.total() <= 6400 * MIB, "the limit in tools/packaging/kubernetes.yaml");
+            assert!(
+                cores > 1 || needs.total() <= 6400 * MIB,
+                "the limit in tools/packaging/chart/values.yaml"
+            );
         }
     }
 }

@@ -109,19 +109,14 @@ fn a_build_without_the_shipped_settings_is_reported() {
 #[test]
 fn cores_get_advice_if_they_are_few() {
     let mut config = config(Path::new("/"));
-    assert_eq!(cores(&config, 8, false).verdict, Verdict::Good, "three nodes share the CPUs");
+    assert_eq!(cores(&config, 8).verdict, Verdict::Good, "three nodes share the CPUs");
     config.cluster.nodes.truncate(1);
-    let cases = [
-        (1, 2, false, Verdict::Good),
-        (1, 3, false, Verdict::Advice),
-        (1, 3, true, Verdict::Good),
-        (2, 8, true, Verdict::Advice),
-        (4, 8, false, Verdict::Good),
-    ];
-    for (count, cpus, has_data, verdict) in cases {
+    let cases =
+        [(1, 2, Verdict::Good), (1, 3, Verdict::Advice), (2, 8, Verdict::Advice), (4, 8, Verdict::Good)];
+    for (count, cpus, verdict) in cases {
         config.node.cores = count;
-        assert_eq!(cores(&config, cpus, has_data).verdict, verdict, "{count} cores on {cpus} CPUs");
+        assert_eq!(cores(&config, cpus).verdict, verdict, "{count} cores on {cpus} CPUs");
     }
     config.node.cpus = vec![0];
-    assert_eq!(cores(&config, 8, false).verdict, Verdict::Good);
+    assert_eq!(cores(&config, 8).verdict, Verdict::Good);
 }

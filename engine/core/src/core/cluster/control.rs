@@ -419,9 +419,9 @@ impl Facts<'_> {
                 self.check_id_is_free(node)?;
                 let known = self.map.node(node.id);
                 let leaving = known.is_some_and(|known| known.leaving);
-                // Operators who describe a node do not know the identity of its data directory.
-                let store = if node.store == 0 { known.map_or(0, |known| known.store) } else { node.store };
-                Ok(ChangeKind::PutNode(NodeInfo { leaving, store, ..node.clone() }))
+                // Operators who describe a node know neither the identity of its data directory nor the cores that this has.
+                let NodeInfo { store, cores, .. } = *known.filter(|_| node.store == 0).unwrap_or(node);
+                Ok(ChangeKind::PutNode(NodeInfo { leaving, store, cores, ..node.clone() }))
             }
             ClusterOp::Leave { node, stay: true, .. } => {
                 Ok(ChangeKind::SetLeaving { node: *node, leaving: false })

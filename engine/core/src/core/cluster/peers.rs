@@ -382,13 +382,13 @@ impl Core {
             let Some(message) = self.cluster.on_first_core_message(node, message, &mut local!(self)) else {
                 continue;
             };
-            let placed = self.config.hosts(shard);
-            // A new shard's replica on another node may be ready before this node's.
-            if !self.shards.numbers().contains(&shard) {
+            // A new shard's replica on another node may be ready before this node's, and the sender's map may not have this
+            // node's number of cores yet.
+            if !self.shards.numbers().contains(&shard) || !self.config.hosts(shard) {
                 continue;
             }
-            if !placed || replica_id::node_of(message.to) != self.config.node {
-                self.cluster.suspect(node, shard, &"a message for another core or node", &mut local!(self));
+            if replica_id::node_of(message.to) != self.config.node {
+                self.cluster.suspect(node, shard, &"a message for another node", &mut local!(self));
                 continue;
             }
             match message.body {

@@ -1,5 +1,6 @@
 //! Compares the identity of a data directory with the configuration.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::{
@@ -38,9 +39,17 @@ pub(super) fn compare(
     if found.stage == Some(Stage::New) {
         return Ok(found);
     }
-    let cores = "this cannot be changed under the same node.id, not even with an empty data directory; restore the old \
-         value, then add a node with the new value and remove this one: see \"Change the number of cores\" in docs/operations.md";
-    differs("node.cores", found.cores.to_string(), wanted.cores.to_string(), cores)?;
+    // A node with too few cores would ignore logs, and one with too many would look for its replicas in the wrong ones.
+    let is_listed = |logs: &BTreeSet<u32>| match found.joined {
+        // Such a node runs before it has all its logs.
+        true => logs.iter().all(|core| *core < found.cores),
+        false => logs.iter().copied().eq(0..found.cores),
+    };
+    if found.cores != wanted.cores && found.stage == Some(Stage::Running) && !found.logs.iter().all(is_listed)
+    {
+        let detail = "its number of cores differs from that of its logs".to_owned();
+        return Err(DataDirError::Damaged { path: file.to_owned(), detail });
+    }
     let kind = found.engine.or_else(|| listing::engine_kind(dir)).map(|kind| kind.to_string());
     let wanted_kind = wanted.engine.map(|kind| kind.to_string()).unwrap_or_default();
     let engine = "restore the old value of `engine` under [storage]. To change the engine, give one node after the other an \

@@ -15,7 +15,7 @@ use crate::cluster::backup::Registration;
 use crate::config::Config;
 use crate::data_dir::log_owner::{self, Owner};
 use crate::data_dir::replica_owner;
-use crate::data_dir::runs::{Record, is_copied};
+use crate::data_dir::runs::{Record, is_copied, is_original};
 
 /// The result of [`fork`].
 #[derive(Debug, Serialize)]
@@ -50,8 +50,9 @@ pub fn fork(config: &Config, has_consent: bool) -> Result<Forked, DataDirError> 
             .map(|from| Forked { from, changed: false, nodes })
             .ok_or_else(|| refusal(why));
     }
-    if !has_consent && found.superseded.is_none() && !(0..found.cores).all(|core| is_copied(&data.wal(core)))
-    {
+    // A copy that has regrouped has no stamps in its further logs.
+    let is_copy = is_copied(&data.wal(0)) && !(0..data.cores()).any(|core| is_original(&data.wal(core)));
+    if !has_consent && found.superseded.is_none() && !is_copy {
         return Err(refusal(format!(
             "it may be the original, and could never return to the cluster `{}`; check node.data_dir. If it is a copy, such \
              as the snapshot of a disk, add --yes",
@@ -71,7 +72,7 @@ pub fn fork(config: &Config, has_consent: bool) -> Result<Forked, DataDirError> 
     record.write(dir).map_err(io("write to", dir))?;
     let timeline = found.timeline.fork(&config.cluster.id);
     let store = StoreId(data.store.0 ^ timeline.0 ^ found.timeline.0);
-    for (core, wal) in (0..found.cores).map(|core| (data.core(core), data.wal(core))) {
+    for (core, wal) in (0..data.cores()).map(|core| (data.core(core), data.wal(core))) {
         replica_owner::forget_all(&core).map_err(io("write to", &core))?;
         let owner = log_owner::read(&wal).map_err(io("read", &wal))?;
         if let Some(owner) = owner.filter(|owner| owner.store == data.store) {

@@ -163,11 +163,13 @@ fn a_node_that_has_joined_uses_the_map_alone() {
     assert!(second.dir_status().settled);
     drop(second);
     config.node.cores = 2;
-    let refused = DataDir::claim(&config);
-    assert!(matches!(refused, Err(DataDirError::Foreign { key: "node.cores", .. })), "{refused:?}");
-    assert!(
-        refused.unwrap_err().to_string().contains("\"Change the number of cores\" in docs/operations.md")
-    );
+    assert_eq!(DataDir::claim(&config).unwrap().cores(), 1, "only a regrouping changes the number");
+    DataDir::claim(&config).unwrap().note_log(0).unwrap();
+    assert!(check(&config).is_ok());
+    let text = fs::read_to_string(dir.path().join(NAME)).unwrap();
+    let flipped =
+        compare(dir.path(), dir.path(), &text.replace("cores = 1", "cores = 0"), &Identity::of(&config));
+    assert!(matches!(flipped, Err(DataDirError::Damaged { .. })), "{flipped:?}");
 }
 
 #[test]

@@ -68,6 +68,17 @@ fn a_change_fits_one_epoch_only() {
 }
 
 #[test]
+fn replicas_follow_the_cores_of_their_node() {
+    let mut topology = begun();
+    after(&mut topology, ChangeKind::RaiseLevel { level: level::REGROUPING, replicas: None }).unwrap();
+    let mut map = (**topology.map()).clone();
+    map.shards[1].replicas = [1, 2].map(|node| ReplicaInfo { node, core: 1 }).to_vec();
+    let what = ChangeKind::PutNode(NodeInfo { cores: 1, ..node(2) });
+    Change { epoch: map.epoch + 1, what }.apply(&mut map).unwrap();
+    assert_eq!(map.shards[1].replicas, [ReplicaInfo { node: 1, core: 1 }, ReplicaInfo { node: 2, core: 0 }]);
+}
+
+#[test]
 fn a_node_joins_moves_and_leaves() {
     let mut topology = begun();
     after(&mut topology, ChangeKind::PutNode(node(4))).unwrap();

@@ -10,9 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use wal::disk::files::{self, FilesError};
-use wal::{
-    BLOCK_BYTES, Damage, Entry, ReadError, ReadPlan, Recovered, Recovery, SegmentId, StreamId, Wal, WalConfig,
-};
+use wal::{BLOCK_BYTES, Damage, Entry, ReadPlan, Recovered, Recovery, SegmentId, StreamId, Wal, WalConfig};
 
 use crate::data_dir::kept_log::{self, KeptLog};
 use crate::host::files::is_damage;
@@ -192,15 +190,10 @@ impl CoreLog {
 impl Log {
     /// Returns the next entries of a stream, from `index` on; none at its end, and `None` if they cannot be read.
     pub fn read(&self, stream: StreamId, index: u64) -> Option<Vec<Entry>> {
-        let end = self.wal.last_index(stream) + 1;
-        match self.wal.entries(stream, index, end, READ_BYTES_MAX) {
-            Ok(entries) => Some(entries),
-            Err(ReadError::OnDisk) => self.fetch(&self.wal.plan_read(stream, index, end, READ_BYTES_MAX)?),
-            Err(ReadError::Compacted | ReadError::Unavailable) => None,
-        }
+        self.wal.read_with(stream, index, READ_BYTES_MAX, |plan| self.fetch(plan))
     }
 
-    fn fetch(&self, plan: &ReadPlan) -> Option<Vec<Entry>> {
+    pub fn fetch(&self, plan: &ReadPlan) -> Option<Vec<Entry>> {
         let read =
             plan.extents().iter().map(|it| files::read(&self.dir, it.segment, it.offset_bytes, it.len_bytes));
         plan.decode(&read.collect::<Result<Vec<_>, _>>().ok()?).ok()

@@ -134,7 +134,10 @@ impl World {
             self.oracle.restore_shard(info.id, reference, &records, highest);
             all.extend(records);
             for node in &info.plan.founders {
-                let (engine, core) = (Arc::new(self.setup.new_engine(rng.fork())), self.core_of(info.id));
+                let (engine, core) = (
+                    Arc::new(self.setup.new_engine(rng.fork())),
+                    self.nodes[index_of(*node)].core_of(info.id),
+                );
                 origin.rebuild(info.id, &engine)?;
                 found(&engine);
                 self.nodes[index_of(*node)].cores[core].engines.insert((info.id, FOUNDING), engine);

@@ -29,6 +29,7 @@ pub(super) struct Starting<'a> {
     pub map: &'a ClusterMap,
     pub node: u64,
     pub core: u32,
+    pub cores: u32,
     pub level: Level,
     pub stage: Stage,
     pub misread: bool,
@@ -57,7 +58,7 @@ impl CoreSlot {
             self.disk.recover(&config).unwrap_or_else(|error| panic!("node {node} cannot recover: {error}"))
         };
         self.rescue(setup, misread, &mut recovered);
-        let mut found = self.found(setup, starting, &recovered);
+        let mut found = self.found(starting, &recovered);
         let remains = self.remains(setup, starting, &mut found, &recovered);
         let mut wal = Wal::new(config, recovered);
         for duplicate in found.duplicates() {
@@ -97,8 +98,13 @@ impl CoreSlot {
             wal.remove(stream(*shard, *generation));
         }
         self.flush(&mut wal);
-        let machine =
-            Core::new(setup.core_config(node, core, starting.level), map.clone(), wal, seeds, rng.next());
+        let machine = Core::new(
+            setup.core_config(node, (core, starting.cores), starting.level),
+            map.clone(),
+            wal,
+            seeds,
+            rng.next(),
+        );
         let mut machine = machine.expect("the configuration is valid");
         setup.limit_history(&mut machine, rng);
         machine.keep_lost(self.sealed.keys().map(|held| held.0).collect());
@@ -139,8 +145,8 @@ impl CoreSlot {
         all
     }
 
-    fn found(&self, setup: &Setup, starting: &Starting<'_>, recovered: &Recovered) -> Found {
-        let here = |info: &&ShardInfo| placement::core_of(info.id, setup.plan.cores) == starting.core;
+    fn found(&self, starting: &Starting<'_>, recovered: &Recovered) -> Found {
+        let here = |info: &&ShardInfo| placement::core_of(info.id, starting.cores) == starting.core;
         let all: Vec<&ShardInfo> = starting.map.shards.iter().filter(here).collect();
         let placed = all.iter().filter(|info| info.replicas.iter().any(|it| it.node == starting.node));
         Found {

@@ -126,7 +126,7 @@ impl World {
 
     /// Checks that the cores with load have used most of the last `length`.
     fn check_use(&self, overload: Overload, length: u64) -> Verdict {
-        let cores = Vec::from_iter((1..=overload.hot_shards).map(|shard| self.core_of(shard)));
+        let cores = Vec::from_iter((1..=overload.hot_shards).map(|shard| self.nodes[0].core_of(shard)));
         let shards_of = |core: &usize| cores.iter().filter(|other| *other == core).count();
         // Clients that wait for their answers gather at the core with the most shards, and offer the others too little.
         let least = if overload.round > 0 { cores.iter().map(shards_of).max().unwrap_or(0) } else { 0 };

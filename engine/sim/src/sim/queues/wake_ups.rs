@@ -34,7 +34,7 @@ impl World {
     /// Takes note of a request that arrives, if it is a wait. Those that another core must forward are left out.
     pub(in crate::sim) fn note_wait(&mut self, place: Place, request: &Request) {
         let Op::Execute { program, .. } = &request.op else { return };
-        if self.core_of(request.shard) == place.core
+        if self.nodes[place.node].core_of(request.shard) == place.core
             && is_long_poll(&request.op)
             && let Some((first, others)) = program.watched.split_first()
         {

@@ -135,11 +135,12 @@ impl World {
         let [known, any] = [(); 2].map(|()| self.transactions.rng.index(self.nodes.len()));
         let map = self.nodes[known].map.as_deref().unwrap_or(&self.setup.map);
         let (shard, epoch) = (call.chosen.map_or_else(|| shard_of(map, call.slot()), |it| it.0), map.epoch);
-        let (id, leader, own_core) = (self.transactions.new_id(), self.leader_of(shard), self.core_of(shard));
+        let (id, leader) = (self.transactions.new_id(), self.leader_of(shard));
         let (client, rng) = (&mut self.transactions.client, &mut self.transactions.rng);
         let assumed = client.leaders.get(&shard).copied().or(leader);
         let assumed = assumed.filter(|_| !rng.chance(if call.op.is_write() { 50_000 } else { 300_000 }));
         let node = call.chosen.map_or(assumed.unwrap_or(any), |it| it.1);
+        let own_core = self.nodes[node].core_of(shard);
         let core = if rng.coin() { own_core } else { rng.index(self.nodes[node].cores.len()) };
         if call.op.is_write() && call.chosen.is_none() {
             client.stamp(&mut call, shard, rng);

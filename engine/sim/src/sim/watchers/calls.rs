@@ -65,10 +65,14 @@ impl World {
             (self.watchers.rng.index(self.nodes.len()), self.watchers.rng.index(self.nodes.len()));
         let map = self.nodes[known].map.as_deref().unwrap_or(&self.setup.map);
         let (shard, epoch) = (shard_of(map, program.slot), map.epoch);
-        let (leader, own) = (self.leader_of(shard), self.core_of(shard));
+        let leader = self.leader_of(shard);
         let (client, rng) = (&mut self.watchers.client, &mut self.watchers.rng);
         let node = client.leaders.get(&shard).copied().or(leader.filter(|_| rng.coin())).unwrap_or(any);
-        let core = if rng.coin() { own } else { rng.index(self.nodes[node].cores.len()) };
+        let core = if rng.coin() {
+            self.nodes[node].core_of(shard)
+        } else {
+            rng.index(self.nodes[node].cores.len())
+        };
         let connection = ConnectionId(rng.between(CONNECTIONS.start, CONNECTIONS.end - 1));
         client.last_request += 1;
         let (id, namespace) = (RequestId(client.last_request), database.namespace);

@@ -417,7 +417,7 @@ node 2 would move its replicas to other nodes and would leave; 2 shards would mo
         let map = account().map.unwrap();
         let node = NodeInfo { cores: 4, ..map.nodes[1].clone() };
         let why = cannot_join(&node, &map).expect("it has other cores");
-        assert!(why.contains("the number of cores of a node cannot be changed"), "{why}");
+        assert!(why.contains("the number of cores of a node cannot change"), "{why}");
         let why =
             cannot_join(&NodeInfo { id: 1 << 20, cores: 1, ..node.clone() }, &map).expect("out of range");
         assert!(why.contains("an id from 1 to 1048575"), "{why}");
