@@ -9,7 +9,8 @@ use engine_node::config::Config;
 use serde_json::Value;
 
 use crate::harness::{
-    Cluster, Load, LoadConfig, RINGKV, Redis, SOON, Said, Settings, Wire, assert_kept, until, write_kept,
+    Cluster, Load, LoadConfig, Node, RINGKV, Redis, SOON, Said, Settings, Wire, assert_kept, until,
+    write_kept,
 };
 
 /// Runs `ringkv`. Returns its output, or all that it printed if it fails.
@@ -77,6 +78,25 @@ fn cores_change_at_restarts_under_load() {
             ["refused invalid messages", "has left the cluster", "not in this node's cluster map"];
         assert_eq!(complaints.map(|it| node.says(it)), [0; 3]);
     }
+}
+
+#[test]
+fn shard_serves_on_new_cores_while_the_meta_shard_has_no_majority() {
+    let mut cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
+    cluster.run(0, "admin move 0 3 --yes --wait");
+    let written = write_kept(cluster.endpoints(), 0..10);
+    cluster.kill_all();
+    for id in [1, 2] {
+        cluster.node(id).set_cores(1 + id);
+        cluster.node_mut(id).start();
+    }
+    until("shard 1 to have a leader", SOON, || {
+        let leads =
+            |node: &Node| node.status().is_ok_and(|it| it.shard(1).is_some_and(|it| it.role == "leader"));
+        cluster.nodes()[..2].iter().any(leads).then_some(()).ok_or_else(String::new)
+    });
+    assert_kept(cluster.endpoints()[..2].to_vec(), written);
+    assert!(cluster.nodes()[..2].iter().all(|node| node.says("regrouped the replicas") == 1));
 }
 
 #[test]

@@ -328,6 +328,7 @@ impl Core {
             Event::DamagedSegment(segment) => self.scrub.note_damaged(segment),
             Event::Paces { node, paces } => pace::on_paces(&mut self.shards, node, paces, self.now),
             Event::LongJobs(shards) => self.backlogs.on_long_jobs(&mut self.shards, &shards),
+            Event::PeerCores { node, cores } => self.cluster.on_cores(node, cores, &mut local!(self)),
             Event::FoundEmpty(shard) => {
                 self.creation.create(shard, Some(FOUNDING), self.shutdown.is_some(), &mut local!(self))
             }

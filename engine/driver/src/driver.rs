@@ -506,10 +506,8 @@ impl Driver {
             Effect::Resolve(coordinator) => Gateway::new(self.clone()).resolve_transaction(*coordinator),
             Effect::Alarm(delay) => self.inbox.tick_after(Duration::from_nanos(delay.0)),
             Effect::MapChanged(news) => self.on_map_changed(news),
-            Effect::Report(reports) if self.mesh.core == 0 => {
-                self.mesh.broadcast(|| MeshMessage::Reports(reports.clone()));
-            }
-            Effect::Report(reports) => self.mesh.send(0, MeshMessage::Reports(reports)),
+            Effect::PeerCores { node, cores } => self.on_peer_cores(node, cores),
+            Effect::Report(reports) => self.pass_on_reports(reports),
             Effect::Stopped => {
                 runtime::spawn(self.clone().finish()).detach();
             }

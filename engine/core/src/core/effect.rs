@@ -282,6 +282,9 @@ pub enum Effect {
     SendPaces { node: u64, core: u32, paces: Vec<Pace> },
     /// Likewise, a message about damaged data.
     SendRepair { node: u64, core: u32, repair: Box<Repair> },
+    /// Connect to so many cores of a node, whatever the map says. The first core also passes an
+    /// [`Event::PeerCores`](super::Event::PeerCores) to all others.
+    PeerCores { node: u64, cores: u32 },
     /// Pass an [`Event::FoundEmpty`](super::Event::FoundEmpty) to another core of this node.
     FoundEmpty { core: u32, shard: u32 },
     /// Close the state machine of a halted replica, and delete its database. The next snapshot gets a new one.

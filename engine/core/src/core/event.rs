@@ -210,6 +210,8 @@ pub enum Event {
     Paces { node: u64, paces: Vec<Pace> },
     /// A replica on another node has sent a message about damaged data.
     Repair { node: u64, repair: Box<Repair> },
+    /// Another node has told the first core its number of cores.
+    PeerCores { node: u64, cores: u32 },
     /// The parent of this shard is halted before its split, so the node must found it without data.
     FoundEmpty(u32),
     /// The process is shutting down: the core hands over all its leaderships.

@@ -138,7 +138,7 @@ impl Core {
         } else if id.incarnation == backup::READER {
             self.effects.extend(self.backups.on_read(id.shard, result, self.cluster.map.epoch));
         } else if id.incarnation == lost::READER {
-            self.lost.refilling.on_read(id.shard, result, &self.cluster.map, &mut local!(self));
+            self.lost.refilling.on_read(id.shard, result, &self.cluster.peers, &mut local!(self));
         } else {
             self.fetches.end(id, fetch, result.as_deref().unwrap_or_default());
             if let Some(current) = self.shards.current_mut(id) {
@@ -309,7 +309,7 @@ impl Core {
         }
         if !ready.snapshots_needed.is_empty() {
             ready.snapshots_needed.iter().for_each(|follower| self.sending.enqueue(id, *follower));
-            self.sending.send(&self.shards, &self.cluster.map, &self.config, self.now, &mut self.effects);
+            self.sending.send(&self.shards, &self.cluster.peers, &self.config, self.now, &mut self.effects);
         }
     }
 }

@@ -2,6 +2,7 @@
 //! the map; the leaders and members of shards are known only to the core.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -25,12 +26,14 @@ struct Known {
     moved: Option<Arc<ClusterMap>>,
     /// The first slot and the number of each user shard, in slot order.
     slots: Vec<(u16, u32)>,
+    /// The numbers of cores that nodes have told. They count instead of those in the map, unless they are 0.
+    told_cores: BTreeMap<u64, u32>,
 }
 
 impl Known {
     fn of(map: Arc<ClusterMap>) -> Known {
         let slots = slots(&map);
-        Known { map, moves: Moves::default(), moved: None, slots }
+        Known { map, moves: Moves::default(), moved: None, slots, told_cores: BTreeMap::new() }
     }
 
     fn follow_moves(&mut self) {
@@ -66,9 +69,7 @@ impl CurrentMap {
     pub fn follow(&self, news: MapNews) {
         let mut known = self.0.borrow_mut();
         match news {
-            MapNews::Whole(map) => {
-                *known = Known { moves: std::mem::take(&mut known.moves), ..Known::of(map) }
-            }
+            MapNews::Whole(map) => (known.slots, known.map) = (slots(&map), map),
             MapNews::Changes(changes) => {
                 // Users of the previous map keep a copy.
                 let map = Arc::make_mut(&mut known.map);
@@ -81,6 +82,10 @@ impl CurrentMap {
             }
         }
         known.follow_moves();
+    }
+
+    pub fn tell_cores(&self, node: u64, cores: u32) {
+        self.0.borrow_mut().told_cores.insert(node, cores);
     }
 
     /// Returns the map.
@@ -104,7 +109,11 @@ impl CurrentMap {
 
     /// Returns the number of cores of a node.
     pub fn cores_of(&self, id: u64) -> Option<u32> {
-        self.0.borrow().map.node(id).map(|node| node.cores)
+        let known = self.0.borrow();
+        known
+            .map
+            .node(id)
+            .map(|node| known.told_cores.get(&id).copied().filter(|told| *told > 0).unwrap_or(node.cores))
     }
 
     /// Returns the shard that owns a slot.

@@ -265,7 +265,7 @@ async fn read_client_hello(
     Err(refusal)
 }
 
-/// Reads a peer's hello. Returns `None` if the peer gave up or must wait for a newer map, and an error if it must be refused. `level` is the feature
+/// Reads a peer's hello. Returns `None` if the peer gave up or must learn a number of cores first, and an error if it must be refused. `level` is the feature
 /// level of the cluster; `own` describes this node's data directory; `cores_of` returns the number of cores of a node in
 /// the cluster.
 pub(super) async fn read_peer_hello(
@@ -300,7 +300,7 @@ pub(super) async fn read_peer_hello(
             ),
         ),
         Ok(hello) if hello.level < level => unsupported(hello.node, hello.level, level),
-        // One of the two has another number of cores than the other one's map says. The caller tries again.
+        // One of the two has another number of cores than the other one knows. The caller tries again.
         Ok(hello)
             if hello.wants_core >= ours.cores()
                 || cores_of(hello.node).is_some_and(|it| hello.core >= it) =>

@@ -47,6 +47,8 @@ pub enum MeshMessage {
     Status(Arc<CoreStatus>),
     /// The receiver must found this shard without data.
     FoundEmpty(u32),
+    /// A node and the number of cores that it has told the first core.
+    PeerCores(u64, u32),
     /// Changes of the cluster map, from the first core.
     Map(MapNews),
     /// Reports about groups.

@@ -157,7 +157,8 @@ impl Peers {
     pub(crate) fn follow_map(self: Rc<Self>) {
         let map = self.map.get();
         for node in map.nodes.iter().filter(|node| node.id > self.config.node.id) {
-            for core in (0..node.cores).filter(|core| self.dials(node.id, *core)) {
+            for core in (0..self.map.cores_of(node.id).unwrap_or(0)).filter(|core| self.dials(node.id, *core))
+            {
                 if self.dialled.borrow_mut().insert((node.id, core)) {
                     runtime::spawn(self.clone().dial(node.id, core)).detach();
                 }

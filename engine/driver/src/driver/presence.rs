@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use net::map::{ClusterMap, META_SHARD, NodeInfo};
+use net::peer::ShardReport;
 use net::protocol::{Answer, ClusterIdentity, ClusterOp, Op, Refusal};
 use net::transport::client::Target;
 use net::transport::runtime;
@@ -111,6 +112,23 @@ impl Driver {
         }
         self.saving.unsent.borrow_mut().add(news);
         self.begin_saving();
+    }
+
+    /// Connects to the cores that another node has now.
+    pub(super) fn on_peer_cores(&self, node: u64, cores: u32) {
+        self.map.tell_cores(node, cores);
+        self.peers.clone().follow_map();
+        if self.mesh.core == 0 {
+            self.mesh.broadcast(|| MeshMessage::PeerCores(node, cores));
+        }
+    }
+
+    /// Sends reports of leaders to the first core, and from there to all others.
+    pub(super) fn pass_on_reports(&self, reports: Vec<ShardReport>) {
+        match self.mesh.core {
+            0 => self.mesh.broadcast(|| MeshMessage::Reports(reports.clone())),
+            _ => self.mesh.send(0, MeshMessage::Reports(reports)),
+        }
     }
 
     /// Saves the map although it has not changed.

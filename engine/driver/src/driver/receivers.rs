@@ -38,6 +38,7 @@ impl Driver {
             MeshMessage::Reply(connection, reply) => self.inbox.push(Event::Forwarded { connection, reply }),
             MeshMessage::Status(status) => self.inbox.push(Event::Sibling(status)),
             MeshMessage::FoundEmpty(shard) => self.inbox.push(Event::FoundEmpty(shard)),
+            MeshMessage::PeerCores(node, cores) => self.inbox.push(Event::PeerCores { node, cores }),
             MeshMessage::Map(news) => self.inbox.push(Event::Map(news)),
             MeshMessage::Reports(reports) => self.inbox.push(Event::Reports(reports)),
             MeshMessage::Stores(core, figures) => self.on_store_stats(core, figures),

@@ -151,6 +151,8 @@ pub struct Node {
     pub level: Level,
     /// The cluster map on its disk.
     pub map: Option<Arc<ClusterMap>>,
+    /// The numbers of cores that other nodes have told the process.
+    pub told_cores: BTreeMap<u64, u32>,
     /// Snapshots received, by path.
     pub received: BTreeMap<PathBuf, Arc<Image>>,
     /// The collector of value files.
@@ -374,6 +376,7 @@ impl Node {
             has_joined: false,
             level: Level::default(),
             map: None,
+            told_cores: BTreeMap::new(),
             received: BTreeMap::new(),
             collector: Collector::default(),
         }
@@ -424,6 +427,7 @@ impl Node {
     pub fn crash(&mut self, rng: &mut Rng) {
         self.up = false;
         self.received.clear();
+        self.told_cores.clear();
         for slot in &mut self.cores {
             slot.stop(rng);
         }

@@ -125,6 +125,7 @@ impl World {
                 self.nodes[place.node].cores[place.core].sealed.retain(|held, _| held.0 != shard);
             }
             Effect::MapChanged(news) => return self.on_map_changed(place, news),
+            Effect::PeerCores { node, cores } => self.on_peer_cores(place, node, cores),
             Effect::Report(reports) if place.core == 0 => {
                 self.broadcast(place, || Event::Reports(reports.clone()));
             }
@@ -178,7 +179,7 @@ impl World {
     }
 
     /// Sends an event to every other core of the same node.
-    fn broadcast(&mut self, place: Place, event: impl Fn() -> Event) {
+    pub(super) fn broadcast(&mut self, place: Place, event: impl Fn() -> Event) {
         for core in (0..self.nodes[place.node].cores.len()).filter(|core| *core != place.core) {
             self.mesh(place, u32::try_from(core).expect("few cores"), event());
         }
@@ -266,16 +267,11 @@ impl World {
         if !self.nodes[to.0].up || self.network.is_cut(from.0, to.0) {
             return;
         }
-        // Nodes accept no connections from cores that are not in their map.
         let map = self.nodes[to.0].map.as_deref().unwrap_or(&self.setup.map);
-        if map.node(self.nodes[from.0].id).is_none_or(|node| from.1 >= usize_of(node.cores)) {
+        if !self.nodes[to.0].accepts(map, (self.nodes[from.0].id, from.1), to.1) {
             return;
         }
-        // Nor for a core that they no longer have.
-        if to.1 >= self.nodes[to.0].cores.len() {
-            return;
-        }
-        // Nor from nodes that do not support their feature level.
+        // Nodes accept no connections from nodes that do not support their feature level.
         let level = self.nodes[from.0].level;
         let used = self.nodes[from.0].map.as_deref().map_or(Level(0), |map| map.level);
         if level < map.level || self.nodes[to.0].level < used {

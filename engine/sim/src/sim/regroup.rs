@@ -1,7 +1,7 @@
 //! Nodes that start with another number of cores. The shipped code decides and copies the logs. The swap of the files is not
 //! simulated: its own test stops it at each operation.
 
-use net::map::{META_SHARD, NodeInfo};
+use net::map::{ClusterMap, META_SHARD, NodeInfo};
 use net::protocol::ClusterOp;
 use wal::{Entry, ReadPlan, Recovered, StreamId, StreamState, Wal};
 
@@ -10,6 +10,7 @@ use super::oracle::{Verdict, violated};
 use super::trace::note;
 use super::world::{Place, World};
 use crate::cluster::placement::core_of;
+use crate::core::Event;
 use crate::data_dir::log_owner::{self, Owner};
 use crate::data_dir::regroup::{self, Obstacle};
 use crate::data_dir::start_plan::{Found, Held};
@@ -89,6 +90,17 @@ impl World {
         (0..cores).map(fill).collect()
     }
 
+    /// Handles the number of cores that another node has told, as the driver does.
+    pub(super) fn on_peer_cores(&mut self, place: Place, node: u64, cores: u32) {
+        if place.core == 0 {
+            self.nodes[place.node].told_cores.insert(node, cores);
+            // In other runs the number is that of the map, and further events would change what their seeds mean.
+            if self.setup.regroups {
+                self.broadcast(place, || Event::PeerCores { node, cores });
+            }
+        }
+    }
+
     /// Lets the first core of a node correct the number of its cores in the map, as the driver does.
     pub(super) fn register_cores(&mut self, place: Place) {
         let node = &self.nodes[place.node];
@@ -107,6 +119,12 @@ impl World {
 }
 
 impl Node {
+    /// True if this node, which has the `map`, accepts a connection from a core of another node to its own core `to`.
+    pub(super) fn accepts(&self, map: &ClusterMap, (node, from): (u64, usize), to: usize) -> bool {
+        let cores = map.node(node).map(|known| self.told_cores.get(&node).copied().unwrap_or(known.cores));
+        cores.is_some_and(|cores| from < usize_of(cores)) && to < self.cores.len()
+    }
+
     /// Moves the directories of the replicas to other cores, which have their logs already.
     pub(super) fn replace_cores(&mut self, new: Vec<CoreSlot>) {
         let former = std::mem::replace(&mut self.cores, new);

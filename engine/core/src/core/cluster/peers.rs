@@ -2,11 +2,14 @@
 //! messages are collected by destination, so that all groups share one frame per turn. A core that was sent
 //! nothing for a while gets an empty frame, so that silence is a sign of failure: hibernating groups wake
 //! when the core of their leader falls silent.
+//!
+//! Each node tells the others its number of cores, in place of the term of a [`GroupBody::MapEpoch`]. The map gets a new number only
+//! while the meta shard has a majority, and no other shard may depend on that.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use net::map::{ClusterMap, META_SHARD, ShardInfo};
+use net::map::{ClusterMap, META_SHARD, NodeInfo, ShardInfo};
 use net::peer::{Condition, GroupBody, GroupMessage};
 use raft::{Entry, Message, MessageBody, Nanos, NodeId};
 
@@ -39,6 +42,8 @@ struct Link {
     pressure: Pressure,
 }
 
+/// No configuration has more cores.
+const CORES_MAX: u32 = 512;
 /// Time for which a reported condition is valid.
 const CONDITION_STAYS: Nanos = Nanos::from_millis(1_000);
 /// Number of nodes to which an epoch from another node is passed on. All nodes get it from those that
@@ -57,6 +62,8 @@ pub(crate) struct Peers {
     nodes: Vec<(u64, u32, usize)>,
     /// By node: the process that connected last.
     processes: BTreeMap<u64, Process>,
+    /// By node: the number of cores that it has told. It counts instead of that in the map.
+    told_cores: BTreeMap<u64, u32>,
 }
 
 /// What the process of a node reported when it connected.
@@ -81,6 +88,7 @@ impl Peers {
             used: Vec::new(),
             nodes: Vec::new(),
             processes: BTreeMap::new(),
+            told_cores: BTreeMap::new(),
         };
         peers.follow(map, Nanos::ZERO);
         peers
@@ -97,16 +105,17 @@ impl Peers {
         // Computed once per number of cores, because most nodes have the same number.
         let mut shared: BTreeMap<u32, Vec<bool>> = BTreeMap::new();
         for node in map.nodes.iter().filter(|node| node.id != this_node) {
-            self.nodes.push((node.id, node.cores, self.links.len()));
-            let shared = shared.entry(node.cores).or_insert_with(|| {
-                let mut shared = vec![false; usize_of(node.cores)];
+            let cores = self.count_cores(node);
+            self.nodes.push((node.id, cores, self.links.len()));
+            let shared = shared.entry(cores).or_insert_with(|| {
+                let mut shared = vec![false; usize_of(cores)];
                 let here = |shard: &&ShardInfo| placement::core_of(shard.id, this_cores) == this_core;
                 for shard in map.shards.iter().filter(here) {
-                    shared[usize_of(placement::core_of(shard.id, node.cores))] = true;
+                    shared[usize_of(placement::core_of(shard.id, cores))] = true;
                 }
                 shared
             });
-            for core in 0..node.cores {
+            for core in 0..cores {
                 let shares_shards = shared[usize_of(core)];
                 let new = Link { node: node.id, core, heard: now, ..Link::default() };
                 let link = former.remove(&(node.id, core)).unwrap_or(new);
@@ -115,6 +124,10 @@ impl Peers {
         }
         self.used =
             (0..self.links.len()).filter(|position| !self.links[*position].parcel.is_empty()).collect();
+    }
+
+    fn count_cores(&self, node: &NodeInfo) -> u32 {
+        self.told_cores.get(&node.id).copied().filter(|told| *told > 0).unwrap_or(node.cores)
     }
 
     /// Returns the positions in `links` of the cores of a node.
@@ -168,8 +181,9 @@ impl Peers {
 
     /// Queues a message for the first core of a node, which hosts the meta shard.
     pub fn send(&mut self, node: u64, body: GroupBody) {
-        let from = self.here.0;
-        self.push(node, GroupMessage { group: META_SHARD, from, to: node, term: 0, body, time_ms: None });
+        let (from, _, cores) = self.here;
+        let term = if matches!(body, GroupBody::MapEpoch { .. }) { cores.into() } else { 0 };
+        self.push(node, GroupMessage { group: META_SHARD, from, to: node, term, body, time_ms: None });
     }
 
     /// Queues a message for the first core of every other node.
@@ -345,7 +359,7 @@ impl Peers {
     pub fn check_invariants(&self, map: &ClusterMap) {
         assert!(self.links.iter().all(|link| link.parcel.is_empty()), "a turn sends all its messages");
         let others = map.nodes.iter().filter(|node| node.id != self.here.0);
-        let cores = others.flat_map(|node| (0..node.cores).map(|core| (node.id, core)));
+        let cores = others.flat_map(|node| (0..self.count_cores(node)).map(|core| (node.id, core)));
         assert!(
             cores.eq(self.links.iter().map(|it| (it.node, it.core))),
             "the links follow the nodes of the map"
@@ -463,6 +477,16 @@ impl Core {
 }
 
 impl ClusterState {
+    /// Handles the number of cores that a node has told this one. Earlier releases tell 0, and never change theirs.
+    pub(crate) fn on_cores(&mut self, node: u64, cores: u32, local: &mut Local<'_>) {
+        if cores > CORES_MAX || self.peers.told_cores.get(&node).copied().unwrap_or(0) == cores {
+            return;
+        }
+        self.peers.told_cores.insert(node, cores);
+        self.peers.follow(&self.map, local.now);
+        local.effects.push(Effect::PeerCores { node, cores });
+    }
+
     /// Hands a message to its replica. `time_ms` is the shard's time as the sender knew it.
     pub(crate) fn step(&mut self, shard: u32, message: Message, time_ms: Option<u64>, local: &mut Local<'_>) {
         let from = replica_id::node_of(message.from.0);

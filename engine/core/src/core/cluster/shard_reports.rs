@@ -219,6 +219,7 @@ impl ClusterState {
                 );
             }
             GroupBody::MapEpoch { epoch, takes_changes } => {
+                self.on_cores(node, message.term.try_into().unwrap_or(0), local);
                 self.control.revocations.on_report(node, epoch);
                 self.map_sync.on_epoch(node, epoch, takes_changes, &self.map, &mut self.peers, local.now);
             }

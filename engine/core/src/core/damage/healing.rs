@@ -139,7 +139,7 @@ impl Core {
         let shard = repair.shard;
         if !is_about_log(&repair) {
             self.heal(|healer, shards, parts| healer.on_message(node, repair, shards, parts));
-        } else if self.lost.refilling.on_message(node, repair, &self.cluster.map, &mut local!(self)) {
+        } else if self.lost.refilling.on_message(node, repair, &self.cluster.peers, &mut local!(self)) {
             // A parked replica would only preview the entry.
             self.heal(|healer, shards, parts| healer.advance(shard, shards, parts));
         }

@@ -16,13 +16,13 @@
 //!   entries to apply;
 //! - a received snapshot is installed or deleted, never forgotten.
 
-use net::map::ClusterMap;
 use raft::mutation::Mutation;
 use raft::{Index, LogStorage, Message, MessageBody, Nanos, NodeId, PeerState, PeerStatus, Term};
 
 use super::history::History;
-use crate::cluster::{placement, replica_id};
+use crate::cluster::replica_id;
 use crate::core::cluster::ClusterState;
+use crate::core::cluster::peers::Peers;
 use crate::core::local::Local;
 use crate::core::replica::Replica;
 use crate::core::shards::Shards;
@@ -119,7 +119,7 @@ impl Sending {
     pub fn send(
         &mut self,
         shards: &Shards,
-        map: &ClusterMap,
+        peers: &Peers,
         config: &CoreConfig,
         now: Nanos,
         effects: &mut Vec<Effect>,
@@ -131,7 +131,8 @@ impl Sending {
             let node = replica_id::node_of(to.0);
             // Another leader may have brought it up to date in the meantime.
             let is_wanted = |peer: PeerStatus| peer.node == to && peer.state == PeerState::Snapshot;
-            let Some(info) = map.node(node).filter(|_| replica.raft.peers().any(is_wanted)) else {
+            let Some(core) = peers.core_for(node, id.shard).filter(|_| replica.raft.peers().any(is_wanted))
+            else {
                 continue;
             };
             // The leader is about to hand over to a member whose data are right.
@@ -148,7 +149,7 @@ impl Sending {
                 from: replica.raft.id().0,
                 to: to.0,
                 node,
-                core: placement::core_of(id.shard, info.cores),
+                core,
                 term: replica.raft.term().0,
                 index_min: pending.index_min.0.max(replica.log().first_index().0 - 1),
             };
@@ -253,7 +254,7 @@ impl Core {
             report(&mut self.shards, id, NodeId(to), true, self.now);
             self.shards.current_mut(id).into_iter().for_each(|replica| replica.digests.note_copied(to));
         }
-        self.sending.send(&self.shards, &self.cluster.map, &self.config, self.now, &mut self.effects);
+        self.sending.send(&self.shards, &self.cluster.peers, &self.config, self.now, &mut self.effects);
     }
 }
 

@@ -359,7 +359,7 @@ impl Node {
                 let entries = super::history::read(&self.written, &plan);
                 Event::EntriesRead { replica, fetch, result: super::gaps::verify(entries, self.unreadable) }
             }
-            Effect::Reclaim { .. } => return,
+            Effect::Reclaim { .. } | Effect::PeerCores { .. } => return,
             Effect::ForgetLost { shard } => return self.forgotten.push(shard),
             Effect::DestroyReplica { replica, generation, .. } => {
                 self.machines.remove(&replica).expect("a replica is destroyed once");

@@ -78,7 +78,10 @@ impl Peers {
             let connection = Connection::connect_by_name(&info.peer_addr, CONNECT_TIMEOUT, config).await?;
             let connection = handshake::authenticate(&self.config, connection, relay, &info.peer_addr).await;
             let mut connection = connection.map_err(String::from)?;
-            let (hello, mut frame) = (self.hello(self.core % info.cores, Purpose::Identity), BytesMut::new());
+            let (hello, mut frame) = (
+                self.hello(self.core % self.map.cores_of(relay).unwrap_or(1), Purpose::Identity),
+                BytesMut::new(),
+            );
             self.encoder.borrow_mut().hello(&PeerHello { relay_to: Some(target), ..hello }, &mut frame)?;
             connection.send(&frame).await?;
             let reply = executor::within(REPLY_TIMEOUT, connection.read_frame()).await;

@@ -14,14 +14,14 @@
 
 use std::collections::{BTreeMap, btree_map};
 
-use net::map::ClusterMap;
 use net::peer::repair::{Body, Repair};
 use raft::{Entry, EntryKind, Fetch, FetchId, Index, LogReadError, LogStorage, Nanos, Term};
 use wal::{Checksum, Lsn, Remains, StreamId};
 
-use crate::cluster::{placement, replica_id};
+use crate::cluster::replica_id;
 use crate::convert;
 use crate::core::cluster::ClusterState;
+use crate::core::cluster::peers::Peers;
 use crate::core::groups::creation::Opening;
 use crate::core::local::{Local, local};
 use crate::core::{Core, Effect, ReplicaId, ReplicaSeed, usize_of};
@@ -86,7 +86,7 @@ impl Refilling {
             refill.ask_at = local.now.saturating_add(ASK_PAUSE);
             // The members may have changed since the state machine's position.
             for node in Vec::from_iter(cluster.peers.nodes()) {
-                send(node, shard, request.clone(), &cluster.map, local);
+                send(node, shard, request.clone(), &cluster.peers, local);
             }
         }
         None
@@ -97,7 +97,7 @@ impl Refilling {
         &mut self,
         node: u64,
         Repair { shard, body, .. }: Repair,
-        map: &ClusterMap,
+        peers: &Peers,
         local: &mut Local<'_>,
     ) -> bool {
         let refill = self.replicas.get_mut(&shard);
@@ -124,7 +124,7 @@ impl Refilling {
             (_, None) => None,
         };
         if let Some(answer) = answer {
-            send(node, shard, answer, map, local);
+            send(node, shard, answer, peers, local);
         }
         false
     }
@@ -163,7 +163,7 @@ impl Refilling {
         &mut self,
         shard: u32,
         result: Result<Vec<Entry>, LogReadError>,
-        map: &ClusterMap,
+        peers: &Peers,
         local: &mut Local<'_>,
     ) {
         let Some((node, next_term, refusal)) = self.reading.remove(&shard) else { return };
@@ -174,7 +174,7 @@ impl Refilling {
             Err(_) => refusal,
         };
         if let Some(answer) = answer {
-            send(node, shard, answer, map, local);
+            send(node, shard, answer, peers, local);
         }
     }
 
@@ -287,10 +287,9 @@ impl Core {
 }
 
 /// Sends a message about the log of a shard to another node.
-fn send(node: u64, shard: u32, body: Body, map: &ClusterMap, local: &mut Local<'_>) {
-    let Some(info) = map.node(node).filter(|_| node != local.config.node) else { return };
+fn send(node: u64, shard: u32, body: Body, peers: &Peers, local: &mut Local<'_>) {
+    let Some(core) = peers.core_for(node, shard) else { return };
     // Entries belong to the group, whichever replica has them.
     let repair = Box::new(Repair { shard, from: local.config.node, body });
-    let core = placement::core_of(shard, info.cores);
     local.late_effects.push(Effect::SendRepair { node, core, repair });
 }
