@@ -188,6 +188,12 @@ impl World {
     /// the copy that it has just verified is damaged while the others are deleted.
     fn sources(&self, node: usize, shard: u32) -> Vec<Arc<SimEngine>> {
         let conf = self.conf_state(shard).filter(|_| !self.oracle.has_open_change(shard)).unwrap_or_default();
+        // The child of a split that this node has yet to apply inherits the damage, and only the voters of that time found it.
+        let applied = self.replica_on(node, shard).and_then(|it| it.engine.applied().ok());
+        let split = applied.and_then(|applied| self.oracle.shared.commits.split_after(shard, applied.index));
+        let founds = |voter: &&raft::NodeId| {
+            self.member(shard, **voter).zip(split).is_none_or(|(it, split)| it.members.promoted_at.0 <= split)
+        };
         let stays = |voter: &&raft::NodeId| {
             let id = replica_id::node_of(voter.0);
             let maps = self.nodes.iter().filter(|it| it.up).filter_map(|it| it.map.as_deref()?.shard(shard));
@@ -197,7 +203,12 @@ impl World {
                 .is_some_and(|it| it.repair.seeks_room(&it.apply) || it.engine.applied().is_err());
             index_of(id) != node && !may_discard && placements.all(|placed| placed.contains(&id))
         };
-        conf.voters.iter().filter(stays).filter_map(|voter| self.engine_of(shard, *voter)).collect()
+        conf.voters
+            .iter()
+            .filter(stays)
+            .filter(founds)
+            .filter_map(|voter| self.engine_of(shard, *voter))
+            .collect()
     }
 
     /// Returns the engine of a member, if it runs.

@@ -38,6 +38,11 @@ impl Commits {
         u64_of(self.entries.len())
     }
 
+    /// Returns the index of the first split of a shard after this entry.
+    pub(crate) fn split_after(&self, shard: u32, entry: u64) -> Option<u64> {
+        self.splits.values().filter(|(parent, index)| *parent == shard && *index > entry).map(|it| it.1).min()
+    }
+
     /// Returns the index of the split that has created a shard; 0 if there was none.
     pub(crate) fn split_index(&self, shard: u32) -> u64 {
         self.splits.get(&shard).map_or(0, |(_, index)| *index)
