@@ -137,6 +137,7 @@ fn node_keeps_its_cores_until_the_cluster_is_upgraded() {
     cluster.start_until_led();
     wait_for_cores(&cluster, &[1]);
     assert_eq!(cluster.node(1).says("keeps its 1 core(s) instead of 2"), 1);
+    drop(cluster);
 
     let mut founders = Cluster::prepare(Settings { level_max: Some(8), ..Settings::default() });
     founders.node(1).set_cores(2);
