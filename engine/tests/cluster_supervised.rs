@@ -348,6 +348,16 @@ fn clients_cannot_use_up_the_open_files_of_the_engine() {
     drop(held);
 }
 
+#[test]
+fn node_takes_no_more_cores_than_it_has_open_files_for() {
+    let mut cluster = Cluster::start(Settings { cores: 1, ..Settings::single(2) });
+    cluster.kill_all();
+    cluster.node(1).set_cores(32);
+    cluster.node_mut(1).start_with(|command| limit_files(command, 1024));
+    wait_for(cluster.node(1).http, "/ready", 200, "true");
+    assert_eq!(cluster.node(1).says("keeps its 1 core(s) instead of 32, because the limit on open files"), 1);
+}
+
 /// Returns the findings of `ringkv doctor` about open files, for a node with the same limit.
 fn doctor_findings(node: &Node) -> String {
     let mut doctor = node.command("doctor --output json");

@@ -20,6 +20,7 @@ use crate::data_dir::replica_dirs::ReplicaDirs;
 use crate::data_dir::runs;
 use crate::data_dir::start_plan::Found;
 use crate::driver::Listeners;
+use crate::host::descriptors::{self, Share};
 use crate::host::{background, files, space};
 use crate::width::usize_of;
 
@@ -40,7 +41,11 @@ pub(super) fn follow(
     }
     tracing::info!(from, to, "regrouping the replicas for another number of cores");
     listeners.progress.set(format!("regrouping the replicas for {to} core(s)"));
-    let outcome = prepare(&config, data);
+    let outcome = if to > from && Share::of_config(&config, descriptors::limit()).is_short {
+        Err("the limit on open files is too low; raise nofile (LimitNOFILE in the systemd unit)".to_owned())
+    } else {
+        prepare(&config, data).map_err(|obstacle| obstacle.to_string())
+    };
     if outcome.is_ok() {
         swap::commit(&config.node.data_dir).map_err(|source| ServeError::Begin { core: 0, source })?;
     }

@@ -189,7 +189,9 @@ mod tests {
         write(&dir.join("core-2/draft-shard-8/data"), "a start deletes this");
         write(&dir.join("core-1/wal/replaced-1/1.wal"), "the log before a recovery");
         check(dir, 3, 2).unwrap();
-        assert!(matches!(check(dir, 2, 4), Err(Obstacle::Kept(path)) if path.ends_with("core-2/wal/1.wal")));
+        write(&dir.join("core-3/wal/1.wal"), "the log of no core");
+        assert!(matches!(check(dir, 3, 4), Err(Obstacle::Kept(path)) if path.ends_with("core-3/wal/1.wal")));
+        fs::remove_dir_all(dir.join("core-3")).unwrap();
         assert!(matches!(check(dir, 3, 1), Err(Obstacle::Kept(path)) if path.ends_with("wal/replaced-1")));
         write(&dir.join("core-1/shard-0/data"), "a second directory of the shard");
         assert!(matches!(check(dir, 3, 4), Err(Obstacle::Kept(path)) if path.ends_with("core-1/shard-0")));
