@@ -176,11 +176,6 @@ impl Coordinator {
         self.plan.is_long
     }
 
-    /// Returns the number of its wide attempts. Each but the last has met a lock.
-    pub fn wide_attempts(&self) -> u32 {
-        self.wide_attempts
-    }
-
     pub fn take_outcome(&mut self) -> Option<Outcome> {
         // A finish runs a long command again. The client's next request for its keys would time out behind it.
         let is_held = self.plan.is_long && self.is_committed && self.state == State::Finish;

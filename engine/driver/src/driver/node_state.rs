@@ -47,8 +47,6 @@ pub struct NodeState {
     pub messages: Arc<Hub>,
     /// The texts of scripts and functions that this node has seen.
     pub(super) scripts: super::script_calls::Known,
-    /// Used while this node leads the meta shard.
-    pub(super) permit: super::gateway::Permit,
     /// The writes that were slowed down.
     pub slowed_writes: super::pressure::SlowedWrites,
     /// Size of the files that only snapshots keep.

@@ -159,13 +159,6 @@ const OF_NODES: [&str; 15] = [
 /// Checks the commands of a program that are not for clients, whatever their user may do.
 pub(super) fn check_internal(program: &Program, is_node: bool) -> Checked {
     let of_nodes: &[&'static str] = if is_node { &[] } else { &OF_NODES };
-    // With an argument, the directive takes or returns the permit of the coordinators.
-    if !is_node
-        && crate::machine::directive::find(program, crate::machine::directive::TRANSACTION)
-            .is_some_and(|args| !args.is_empty())
-    {
-        return Err(Denial::Command("ringkv.transaction"));
-    }
     let names = program.commands.iter().filter_map(|command| command.args.first());
     names.filter(|name| name.len() > "ringkv.".len() && name[6] == b'.').try_for_each(|name| {
         let mut refused = OF_LEADERS.iter().chain(of_nodes).copied();

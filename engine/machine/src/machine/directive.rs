@@ -52,7 +52,7 @@ pub fn split(program: &Program) -> (&[ProgramCommand], &[ProgramCommand]) {
 }
 
 /// Returns the arguments of a program's directive, without its name.
-pub fn find<'p>(program: &'p Program, name: &[u8]) -> Option<&'p [Bytes]> {
+pub(crate) fn find<'p>(program: &'p Program, name: &[u8]) -> Option<&'p [Bytes]> {
     split(program).0.iter().find(|command| command.args[0] == name).map(|command| &command.args[1..])
 }
 

@@ -3,7 +3,7 @@
 //!
 //! A key is locked for several commits, so a hot one could serve only some hundred attempts per second. The transactions of the same
 //! shards therefore form a **line**: while one attempt is under way, the next ones gather, and then share an attempt.
-//! All [wide](Plan::is_wide) transactions form one line. If their attempts often meet those of other cores, they take the [`permit`].
+//! All [wide](Plan::is_wide) transactions form one line.
 
 use std::cell::{Cell, RefCell};
 use std::collections::btree_map::Entry;
@@ -17,7 +17,6 @@ use net::protocol::{Access, Answer, Op, Program, Refusal, Reply, Request, WriteC
 use net::transport::runtime;
 
 use super::forward::PATIENCE;
-use super::permit::{self, Contention};
 use super::{Call, Gateway, GatewayError, Mode, Receipts, State, needs_patience};
 use crate::cluster::level;
 use crate::core::{Busy, Origin};
@@ -57,7 +56,6 @@ pub(super) struct Transactions {
     /// The finished attempts, by the shards of their homes.
     finished: RefCell<BTreeMap<u32, Vec<Attempt>>>,
     recent: RefCell<RecentSlots>,
-    contention: RefCell<Contention>,
     fence_ms: Cell<u64>,
 }
 
@@ -91,9 +89,6 @@ impl Gateway {
             runtime::yield_now().await;
             let result = match request.op.is_write() {
                 true => result_of(self.call(Mode::Proxy, request.namespace, request.shard, request.op).await),
-                false if self.serve_permit(&request.op).await => {
-                    Ok(Answer::Executed { index: 0, replies: Some("+PONG\r\n".into()), freshness: None })
-                }
                 false => Err(Refusal::Invalid {
                     why: "a transaction across shards must be sent as a write".to_owned(),
                 }),
@@ -206,15 +201,12 @@ impl Gateway {
 
     /// Starts the attempts of a line, until it is empty.
     async fn serve_line(self, shards: Vec<u32>) {
-        let Transactions { lines, contention, .. } = &self.driver.calls.transactions;
-        while !lines.borrow()[&shards].is_empty() {
-            let has_permit = shards.is_empty() && contention.borrow_mut().needs_permit();
-            if has_permit {
-                self.clone().ask_permit(permit::TAKE).await;
-            }
+        loop {
             let members = {
-                let mut lines = lines.borrow_mut();
-                let waiting = lines.get_mut(&shards).expect("only this task ends its line");
+                let mut lines = self.driver.calls.transactions.lines.borrow_mut();
+                let Some(waiting) = lines.get_mut(&shards).filter(|waiting| !waiting.is_empty()) else {
+                    return drop(lines.remove(&shards));
+                };
                 let bytes_max = if shards.is_empty() { WIDE_BYTES_MAX } else { JOINED_BYTES_MAX };
                 let (mut bytes, value_bytes_max) =
                     (0, crate::width::usize_of(self.config().limits.value_bytes_max));
@@ -229,11 +221,7 @@ impl Gateway {
             runtime::spawn(self.clone().attempt(members, Some(turn))).detach();
             // Nothing is ever sent: the channel closes when the clients have their answers.
             runtime::within(LINE_WAIT_MAX, is_over.recv_async()).await;
-            if has_permit {
-                runtime::spawn(self.clone().ask_permit(permit::RETURN)).detach();
-            }
         }
-        lines.borrow_mut().remove(&shards);
     }
 
     /// Runs some transactions as one. Drops `turn` at their outcome.
@@ -359,11 +347,7 @@ impl Gateway {
                 Next::Pause => wait_for_map(&mut pause).await,
                 Next::Forget(attempt) => self.forget(attempt).await,
                 Next::Done => {
-                    let Transactions { contention, fence_ms, .. } = &self.driver.calls.transactions;
-                    if coordinator.wide_attempts() > 0 {
-                        contention.borrow_mut().note(coordinator.wide_attempts() > 1);
-                    }
-                    return fence_ms.update(|it| it.max(coordinator.fence_ms));
+                    return self.driver.calls.transactions.fence_ms.update(|it| it.max(coordinator.fence_ms));
                 }
             }
         }
