@@ -92,6 +92,7 @@ pub(super) fn open_uncached(path: &Path, shared: &RocksShared) -> Result<DB, Str
     blocks.disable_cache();
     options.set_block_based_table_factory(&blocks);
     shared.limit_open_files(&mut options);
+    inventory::check_record_types(path)?;
     let database = DB::open_for_read_only(&options, path, false)?;
     for table in database.live_files()? {
         tables::read_anew(&path.join(table.name.trim_start_matches('/')), false)?;

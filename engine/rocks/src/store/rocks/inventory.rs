@@ -22,6 +22,8 @@ use crate::width::usize_of;
 const MANIFEST_PREFIX: &str = "MANIFEST-";
 /// No record of a manifest crosses a multiple of this.
 const MANIFEST_BLOCK_BYTES: usize = 32 << 10;
+/// The record types of RocksDB's recycled logs, which a manifest never has.
+const RECYCLED_TYPES: [u8; 6] = [5, 6, 7, 8, 11, 131];
 
 /// True for the name of a table or a blob file.
 pub(super) fn is_data(name: &str) -> bool {
@@ -94,6 +96,34 @@ pub(super) fn has_whole_manifest(folder: &Path) -> bool {
     is_whole.unwrap_or(false)
 }
 
+/// Call this before RocksDB opens a database that may be damaged. Its reader loops for ever at a record of the manifest whose type has
+/// become one of a recycled log. RocksDB reports all other faults itself.
+pub(super) fn check_record_types(folder: &Path) -> Result<(), String> {
+    let name = fs::read_to_string(folder.join("CURRENT")).unwrap_or_default();
+    let manifest = fs::read(folder.join(name.trim_end())).unwrap_or_default();
+    let mut faulty = manifest.chunks(MANIFEST_BLOCK_BYTES).filter_map(type_of_faulty_record);
+    match faulty.any(|kind| RECYCLED_TYPES.contains(&kind)) {
+        true => Err(format!("Corruption: the manifest {} is damaged", name.trim_end())),
+        false => Ok(()),
+    }
+}
+
+/// Returns the type of the first record in a block of a manifest that is cut or has a wrong sum.
+///
+/// ```text
+/// record = sum of type and data u32 | length of the data u16 | type u8 | data                little-endian
+/// ```
+fn type_of_faulty_record(mut block: &[u8]) -> Option<u8> {
+    // Less than a header is padding.
+    while let Some(([checksum @ .., low, high], rest @ [kind, ..])) = block.split_first_chunk::<6>() {
+        match rest.split_at_checked(1 + usize::from(u16::from_le_bytes([*low, *high]))) {
+            Some((record, rest)) if *checksum == sum(crc32c::crc32c(record)) => block = rest,
+            _ => return Some(*kind),
+        }
+    }
+    None
+}
+
 fn open_uncached(path: &Path) -> io::Result<File> {
     // A length of 0 means all.
     File::open(path).inspect(|file| files::forget_pages(file, 0, 0))
@@ -101,23 +131,10 @@ fn open_uncached(path: &Path) -> io::Result<File> {
 
 /// True if the first `bytes` of a manifest are whole records, and `CURRENT` names it. RocksDB itself takes a manifest that
 /// has lost its end, or a record with a wrong length, for a torn write.
-///
-/// ```text
-/// record = sum of type and data u32 | length of the data u16 | type u8 | data                little-endian
-/// ```
 fn is_manifest_intact(path: &Path, own: Option<u64>, mut file: File, bytes: u64) -> io::Result<bool> {
     let (mut manifest, mut current) = (vec![0; usize_of(bytes)], Vec::new());
     file.read_exact(&mut manifest)?;
-    let is_block_intact = |mut block: &[u8]| {
-        // Less than a header is padding.
-        while let Some(([checksum @ .., low, high], rest @ [_, ..])) = block.split_first_chunk::<6>() {
-            match rest.split_at_checked(1 + usize::from(u16::from_le_bytes([*low, *high]))) {
-                Some((record, rest)) if *checksum == sum(crc32c::crc32c(record)) => block = rest,
-                _ => return false,
-            }
-        }
-        true
-    };
+    let is_block_intact = |block| type_of_faulty_record(block).is_none();
     open_uncached(&path.with_file_name("CURRENT"))?.read_to_end(&mut current)?;
     // It has no checksum. While RocksDB begins the next manifest, it already names that one.
     let named = str::from_utf8(&current).ok().and_then(|line| line.strip_suffix('\n'));

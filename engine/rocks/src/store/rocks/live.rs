@@ -216,6 +216,7 @@ impl Live {
         let failed = |error| open_error(folder, &error);
         // Opening would create the directory, for the info log.
         Self::check_is_at(folder)?;
+        Self::check_record_types(folder)?;
         let peek = || {
             let options = shared.options().map_err(failed)?;
             let database = DB::open_for_read_only(&options, folder, false).map_err(failed)?;

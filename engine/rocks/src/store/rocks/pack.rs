@@ -134,6 +134,7 @@ fn repoint(
     pace: &dyn Fn(usize),
     make: &mut dyn FnMut(&List) -> Result<(), String>,
 ) -> Result<(), String> {
+    super::inventory::check_record_types(data)?;
     let database = open(data, shared)?;
     let (_, has_pointers) = identify(&database, data).map_err(|error| error.to_string())?;
     let (mut list, mut pointers) = (None::<List>, Pointers::default());

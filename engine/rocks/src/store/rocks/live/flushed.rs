@@ -106,8 +106,14 @@ impl Flushed {
 }
 
 impl Live {
+    pub(super) fn check_record_types(folder: &Path) -> Result<(), OpenError> {
+        inventory::check_record_types(folder)
+            .map_err(|detail| OpenError::Corrupt { path: folder.to_owned(), detail })
+    }
+
     /// Opens the closed database at `folder` for reading. Fails if RocksDB would delete files that may be needed.
     pub(crate) fn check_manifest(folder: &Path, shared: &RocksShared) -> Result<DB, OpenError> {
+        Live::check_record_types(folder)?;
         let opened = shared.options().and_then(|mut options| {
             options.set_max_open_files(OPEN_FILES_MAX);
             DB::open_for_read_only(&options, folder, false)

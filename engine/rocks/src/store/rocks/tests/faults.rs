@@ -102,6 +102,22 @@ fn each_code_of_lost_data_is_damage_on_each_path() {
 }
 
 #[test]
+fn wrong_type_of_a_record_in_the_manifest_is_damage() {
+    const HEADER_BYTES: u64 = 7;
+    let folder = tempfile::tempdir().unwrap();
+    let table = one_table(folder.path());
+    let manifest = &files_with(table.parent().unwrap(), &["MANIFEST"])[0];
+    let first = std::fs::read(manifest).unwrap();
+    let second_type = 2 * HEADER_BYTES + u64::from(u16::from_le_bytes([first[4], first[5]])) - 1;
+    for bits in 1..=u8::MAX {
+        flip(manifest, second_type, bits);
+        let error = open_error(folder.path());
+        assert!(matches!(error, OpenError::Corrupt { .. }), "{bits}: {error}");
+        flip(manifest, second_type, bits);
+    }
+}
+
+#[test]
 fn flipped_bit_in_a_footer_is_damage_and_no_other_version() {
     let folder = tempfile::tempdir().unwrap();
     let table = one_table(folder.path());
