@@ -190,7 +190,7 @@ impl World {
         let conf = self.conf_state(shard).filter(|_| !self.oracle.has_open_change(shard)).unwrap_or_default();
         // The child of a split that this node has yet to apply inherits the damage, and only the voters of that time found it.
         let applied = self.replica_on(node, shard).and_then(|it| it.engine.applied().ok());
-        let split = applied.and_then(|applied| self.oracle.shared.commits.split_after(shard, applied.index));
+        let split = applied.and_then(|applied| self.oracle.shared.commits.split_from(shard, applied.index));
         let founds = |voter: &&raft::NodeId| {
             self.member(shard, **voter).zip(split).is_none_or(|(it, split)| it.members.promoted_at.0 <= split)
         };

@@ -26,8 +26,8 @@ pub struct Commits {
 impl Commits {
     /// Records an entry when it is first committed. `child` is the shard that it splits off.
     pub(super) fn record(&mut self, shard: u32, entry: &Entry, child: Option<u32>) {
+        self.splits.extend(child.map(|child| (child, (shard, entry.index.0))));
         if self.is_kept {
-            self.splits.extend(child.map(|child| (child, (shard, entry.index.0))));
             for owner in child.into_iter().chain([shard]) {
                 self.entries.insert((owner, entry.index.0), (self.now, entry.clone()));
             }
@@ -38,9 +38,13 @@ impl Commits {
         u64_of(self.entries.len())
     }
 
-    /// Returns the index of the first split of a shard after this entry.
-    pub(crate) fn split_after(&self, shard: u32, entry: u64) -> Option<u64> {
-        self.splits.values().filter(|(parent, index)| *parent == shard && *index > entry).map(|it| it.1).min()
+    /// Returns the index of the first split of a shard from this entry on.
+    pub(crate) fn split_from(&self, shard: u32, entry: u64) -> Option<u64> {
+        self.splits
+            .values()
+            .filter(|(parent, index)| *parent == shard && *index >= entry)
+            .map(|it| it.1)
+            .min()
     }
 
     /// Returns the index of the split that has created a shard; 0 if there was none.
