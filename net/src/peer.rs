@@ -277,7 +277,8 @@ pub enum GroupBody {
     /// the meta shard.
     Reports(Vec<ShardReport>),
     /// The sender's epoch of the cluster map. A node with an older map asks for the new one by sending its
-    /// own epoch; a node with a newer map sends the changes, or the whole map.
+    /// own epoch; a node with a newer map sends the changes, or the whole map. The message's term is the sender's
+    /// number of cores, or 0 if the sender cannot change that number.
     MapEpoch {
         /// The epoch.
         epoch: u64,

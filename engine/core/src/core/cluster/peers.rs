@@ -62,7 +62,7 @@ pub(crate) struct Peers {
     nodes: Vec<(u64, u32, usize)>,
     /// By node: the process that connected last.
     processes: BTreeMap<u64, Process>,
-    /// By node: the number of cores that it has told. It counts instead of that in the map.
+    /// By node: the number of cores that the node has reported, which overrides the number in the map.
     told_cores: BTreeMap<u64, u32>,
 }
 

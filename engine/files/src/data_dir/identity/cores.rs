@@ -10,7 +10,7 @@ impl DataDir {
         self.identity().cores
     }
 
-    /// Completes a regrouping that was committed, or deletes one that was not. Waits if the disk is full.
+    /// Puts the new logs in place if [`swap::commit`] has ended, and otherwise deletes them. Waits if the disk is full.
     pub fn resume_regrouping(&self) -> Result<(), DataDirError> {
         let note = |cores| {
             privacy::close(&self.path, cores);

@@ -75,7 +75,7 @@ pub fn commit(dir: &Path) -> io::Result<()> {
     files::rename(&dir.join(DRAFT), &dir.join(READY))
 }
 
-/// Completes a regrouping that was committed, or deletes one that was not. `note` must record the new number of cores durably.
+/// Puts the new logs in place if [`commit`] has ended, and otherwise deletes them. `note` must record the new number of cores durably.
 pub fn resume(dir: &Path, note: impl Fn(u32) -> io::Result<()>) -> io::Result<()> {
     let (ready, emptied) = (dir.join(READY), dir.join(EMPTIED));
     let count = |logs: &Path| u32::try_from(files::names(logs)?.len()).map_err(io::Error::other);
