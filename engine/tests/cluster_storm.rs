@@ -252,6 +252,7 @@ impl Storm {
         match scrubbed {
             Ok(()) => {
                 self.journal.end(event);
+                self.site.note_clean_scrub();
                 self.damage = None;
             }
             Err(said) => {

@@ -1,8 +1,9 @@
 //! Verifies the segments of a running log, and frees damaged ones before a start has to read them.
 //!
-//! A pass covers the headers of all segments, also of spares, and the flushed batches of the log and of the history. Its reads
-//! keep no segment: the result for a segment freed meanwhile is ignored. Empty batches are verified only once records follow
-//! them in their segment.
+//! A pass covers the headers of all segments, also of spares, and the flushed batches of the log and of the history. It also reads
+//! the unused blocks of the log and of the next spares, because a start that cannot read one must assume that the log continues there.
+//! Its reads keep no segment: the result for a segment freed meanwhile is ignored. Empty batches are verified only once records
+//! follow them in their segment.
 //!
 //! A damaged segment leaves the log like any other, once its user has dropped the entries up to there. Its file is then deleted,
 //! not recycled. In the history it stays, because only the reads of the damaged entries fail.
@@ -18,6 +19,10 @@ use crate::width::{len_of, to_u64, to_usize};
 
 /// Size of a read, unless a batch is larger.
 const STEP_BYTES: u64 = 256 << 10;
+/// Size of a read of unused blocks, which need no checksums.
+const UNUSED_STEP_BYTES: u64 = 1 << 20;
+/// Number of spares that are read to their ends. A start reads only the first, and an idle log may keep gigabytes of them.
+const WHOLE_SPARES: usize = 4;
 
 /// A segment, and the records that it must hold.
 #[derive(Debug, Clone, Copy)]
@@ -28,6 +33,8 @@ struct Target {
     /// The records that are not verified yet.
     lsn: Lsn,
     end_lsn: Lsn,
+    /// False in the history and in later spares.
+    reads_unused: bool,
     /// The next read.
     offset: u64,
     len: u64,
@@ -35,8 +42,20 @@ struct Target {
 
 impl Target {
     fn new(id: SegmentId, seed: SegmentSeed, bytes: u64, (lsn, end_lsn): (Lsn, Lsn)) -> Self {
-        let len = if lsn < end_lsn { STEP_BYTES } else { BLOCK };
-        Self { id, seed, bytes: bytes / BLOCK * BLOCK, lsn, end_lsn, offset: 0, len }
+        Self {
+            id,
+            seed,
+            bytes: bytes / BLOCK * BLOCK,
+            lsn,
+            end_lsn,
+            reads_unused: true,
+            offset: 0,
+            len: STEP_BYTES,
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        self.lsn >= self.end_lsn && (!self.reads_unused || self.offset >= self.bytes)
     }
 
     fn extent(&self) -> ReadExtent {
@@ -46,7 +65,8 @@ impl Target {
 
     /// Verifies the data of [`Self::extent`], and moves past its whole batches.
     fn verify(&mut self, mut rest: &[u8]) -> Result<(), &'static str> {
-        if rest.len() < self.extent().len_bytes.max(BLOCK_BYTES) {
+        let read = self.extent();
+        if rest.len() < read.len_bytes.max(BLOCK_BYTES) {
             return Err("the file is too short, or cannot be read");
         }
         if self.offset == 0 {
@@ -68,6 +88,9 @@ impl Target {
             };
             self.verify_batch(&header, batch)?;
             (self.offset, self.lsn, rest) = (self.offset + len, header.end_lsn(), after);
+        }
+        if self.lsn >= self.end_lsn {
+            (self.offset, self.len) = (read.offset_bytes + to_u64(read.len_bytes), UNUSED_STEP_BYTES);
         }
         Ok(())
     }
@@ -116,7 +139,7 @@ impl Wal {
     pub fn on_scrubbed(&self, pass: &mut ScrubPass, bytes: &[u8]) -> Option<(SegmentId, u64, &'static str)> {
         let mut target = pass.target.take().filter(|target| self.target(target.id).is_some())?;
         let defect = target.verify(bytes).err();
-        pass.target = Some(target).filter(|_| defect.is_none() && target.lsn < target.end_lsn);
+        pass.target = Some(target).filter(|_| defect.is_none() && !target.is_done());
         defect.map(|why| (target.id, target.offset, why))
     }
 
@@ -126,11 +149,16 @@ impl Wal {
         let in_history = || kept.binary_search_by_key(&id, |segment| segment.id).ok().map(|at| &kept[at]);
         let target = match self.ledger.get(id).or_else(in_history) {
             Some(used) => {
-                Target::new(id, used.seed, used.bytes, (used.first_lsn, used.end_lsn.min(self.flushed_lsn())))
+                let records = (used.first_lsn, used.end_lsn.min(self.flushed_lsn()));
+                Target {
+                    reads_unused: self.ledger.get(id).is_some(),
+                    ..Target::new(id, used.seed, used.bytes, records)
+                }
             }
             None => {
-                let spare = self.pool.spares().find(|header| header.id == id)?;
-                Target::new(id, spare.seed(), spare.segment_bytes, (Lsn(0), Lsn(0)))
+                let (place, spare) = self.pool.spares().enumerate().find(|(_, header)| header.id == id)?;
+                let target = Target::new(id, spare.seed(), spare.segment_bytes, (Lsn(0), Lsn(0)));
+                Target { reads_unused: place < WHOLE_SPARES, ..target }
             }
         };
         (!self.pool.is_damaged(id)).then_some(target)

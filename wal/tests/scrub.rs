@@ -74,6 +74,28 @@ fn damaged_segment_is_found_and_freed_before_the_next_start() {
 }
 
 #[test]
+fn unreadable_block_behind_the_records_or_in_a_spare_is_found() {
+    let mut node = Node::new(tiny(600 * BLOCK), 1);
+    append(&mut node, 2, 5000);
+    assert!(node.disk.files().count() >= 2);
+    for (segment, _) in node.disk.files() {
+        for lost in [1, 100, 599].map(|block| block * BLOCK) {
+            let (mut pass, mut found) = (node.wal.begin_scrub(), Vec::new());
+            while let Some(plan) = node.wal.plan_scrub(&mut pass) {
+                let (extent, bytes) = (plan.extents()[0], node.disk.read(&plan).remove(0));
+                let fails = extent.segment == segment
+                    && lost
+                        .checked_sub(extent.offset_bytes)
+                        .is_some_and(|at| at < extent.len_bytes.try_into().unwrap());
+                found
+                    .extend(node.wal.on_scrubbed(&mut pass, if fails { &[] } else { &bytes }).map(|it| it.0));
+            }
+            assert_eq!(found, [segment], "offset {lost}");
+        }
+    }
+}
+
+#[test]
 fn damaged_history_is_found_once() {
     let mut node = filled();
     node.wal.compact_into_history(BUSY, 8, 1, 0);

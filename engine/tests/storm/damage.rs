@@ -48,7 +48,7 @@ pub fn inflict(site: &Site, journal: &Journal, node: u64, harms: &[Harm], seed: 
     let damage = |files: &[PathBuf], harm: Harm, random: &mut Random| {
         let path = random.pick(files);
         // The node may have deleted the file.
-        let offset = damage_file(path, harm, random).ok()?;
+        let offset = damage_file(path, harm, site.scrubs, random).ok()?;
         Some(format!("{harm:?} at {offset} of {}", path.strip_prefix(&root).unwrap_or(path).display()))
     };
     for _ in 0..if all.is_empty() { 0 } else { FILES } {
@@ -92,7 +92,7 @@ fn files_by_kind(root: &Path, is_first: bool) -> BTreeMap<String, Vec<PathBuf>> 
 }
 
 /// Damages a file, and returns the offset. Half of the damage is near its ends, which have the headers, indexes and footers.
-fn damage_file(path: &Path, harm: Harm, random: &mut Random) -> io::Result<u64> {
+fn damage_file(path: &Path, harm: Harm, scrubs: u32, random: &mut Random) -> io::Result<u64> {
     let file = File::options().read(true).write(true).open(path)?;
     let last = file.metadata()?.len().checked_sub(1).ok_or(io::ErrorKind::UnexpectedEof)?;
     let offset = match random.below(4) {
@@ -109,7 +109,7 @@ fn damage_file(path: &Path, harm: Harm, random: &mut Random) -> io::Result<u64> 
         Harm::Truncate => file.set_len(offset)?,
         Harm::Unreadable => {
             let start = offset - offset % SECTOR_BYTES;
-            let mark = format!("\x7fbad sector {:03}\n", random.pick(&READ_ERRORS));
+            let mark = format!("\x7fbad sector {:04}{scrubs:04}\n", random.pick(&READ_ERRORS));
             let length = usize::try_from(SECTOR_BYTES.min(last + 1 - start)).expect("a sector");
             file.write_all_at(&Vec::from_iter(mark.bytes().cycle().take(length)), start)?;
         }

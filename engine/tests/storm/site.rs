@@ -45,6 +45,8 @@ pub struct Site {
     pub down: BTreeSet<u64>,
     /// The nodes whose files may be damaged until the next clean scrub. Only the first may lose parts of its log.
     pub exposed: [u64; 2],
+    /// Number of clean scrubs so far.
+    pub scrubs: u32,
     /// The library for test clocks and unreadable sectors, unless this host cannot compile it.
     preloaded: Option<PathBuf>,
     operator: Option<Client>,
@@ -57,6 +59,8 @@ pub struct Equipment {
     /// The disk, or the reason why this host supports none.
     pub disk: Result<SmallDisk, String>,
     clock: Option<Mutex<TestClock>>,
+    /// The number of the last clean scrub that the node made on io_uring; see `sectors.c`.
+    scrub_on_io_uring: u32,
     /// Destination of the log.
     pub log: LogPipe,
 }
@@ -70,6 +74,7 @@ impl Site {
             Equipment {
                 disk: SmallDisk::mount(&node.data_dir(), DISK_BYTES),
                 clock: clocks_missing().is_none().then(|| Mutex::new(TestClock::new(&dir))),
+                scrub_on_io_uring: 0,
                 log: LogPipe::default(),
             }
         };
@@ -81,6 +86,7 @@ impl Site {
             equipment,
             down: BTreeSet::new(),
             exposed: [1, 2],
+            scrubs: 0,
             preloaded,
             operator: None,
             executors: Random::new(seed),
@@ -113,11 +119,22 @@ impl Site {
             if let Some(library) = &self.preloaded {
                 equipment.clock().apply_in(library, command);
             }
+            command.env("RINGKV_STORM_SCRUBS", equipment.scrub_on_io_uring.to_string());
             equipment.log.attach(command, &log);
             allow_descriptors(command, DESCRIPTORS);
             // Ctrl-C must reach only the test, which stops its nodes itself.
             command.process_group(0);
         });
+    }
+
+    /// Notes that a scrub has found no damage.
+    pub fn note_clean_scrub(&mut self) {
+        self.scrubs += 1;
+        for (node, equipment) in self.cluster.nodes().iter().zip(&mut self.equipment) {
+            if node.io_uring_error.is_none() {
+                equipment.scrub_on_io_uring = self.scrubs;
+            }
+        }
     }
 
     /// Sends a signal to a node, unless its process has ended.
