@@ -55,7 +55,7 @@ impl Node {
         require(
             (1..=512).contains(&self.cores) && self.cpus.len() <= 512,
             "node.cores",
-            "give 1 to 512 cores",
+            "give 1 to 512 cores, or \"auto\"",
         )?;
         require(self.drain_ms <= 600_000, "node.drain_ms", "give at most 600000 (ten minutes)")?;
         let mut cpus = self.cpus.clone();

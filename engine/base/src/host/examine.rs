@@ -76,7 +76,8 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     let mut findings =
         vec![kernel::version(), build(), io_uring(config), open_files(config, descriptors::limit())];
     findings.extend(resources(config));
-    findings.push(cores(config, usable_cpus()));
+    // The finding about CPUs points out too many cores.
+    findings.extend((config.cores() <= usable_cpus()).then(|| cores(config, usable_cpus())));
     findings.extend(pinning::describe(config).map(|found| Finding::good("pinning", found)));
     findings.extend(kernel::settings());
     findings.extend(config.remarks().iter().map(|remark| match remark {

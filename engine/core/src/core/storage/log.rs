@@ -254,21 +254,21 @@ impl Log {
         match found.is_stuck {
             true if self.is_confined => tracing::error!(
                 millis,
-                "the log cannot grow because its disk is full; transferring leaderships to other nodes; free space \
+                "the log cannot grow because its disk is full; other replicas, if any, take over; free space \
                  on the disk of the log"
             ),
             _ if !self.is_disk_slow => tracing::warn!(
                 millis,
-                "writes wait because this core did not run; transferring leaderships to other nodes; check the free \
+                "writes wait because this core did not run; other replicas, if any, take over; check the free \
                  CPU time of the host, the CPU limit of the process, and swapping"
             ),
             true => tracing::warn!(
                 millis,
-                "creating a log segment is slow; transferring leaderships to other nodes; check the disk of the log"
+                "creating a log segment is slow; other replicas, if any, take over; check the disk of the log"
             ),
             false => tracing::warn!(
                 millis,
-                "writes to the log are slow; transferring leaderships to other nodes; check the disk of the log"
+                "writes to the log are slow; other replicas, if any, take over; check the disk of the log"
             ),
         }
     }
