@@ -13,7 +13,7 @@
 //!   space        free disk space, and how much of it must stay free
 //!   files        durable operations on files; tests can stop at each of them
 //!   uring        decides whether the process uses io_uring
-//!   ring         reads of files through io_uring, many at a time
+//!   ring         reads of files through io_uring or Linux AIO, many at a time
 //!   background   threads that may take long
 //!   allocator    arenas for the cores
 //!   striped      counters and locks with a part for each thread

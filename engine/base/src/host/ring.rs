@@ -1,4 +1,4 @@
-//! Reads of files through io_uring: many at a time, from one thread.
+//! Reads of files through io_uring or Linux AIO: many at a time, from one thread.
 //!
 //! A direct read must begin and end at a multiple of the file's alignment, so it covers a little more than was asked for:
 //!
@@ -7,6 +7,7 @@
 //! buffer   └skip┘└───────bytes──────┘       ┘
 //! ```
 
+mod aio;
 mod queue;
 
 use std::alloc::{self, Layout};
@@ -20,10 +21,8 @@ use std::path::Path;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
-use io_uring::{opcode, squeue, types};
-
 use crate::width::{u64_of, usize_of};
-pub use queue::{BUSY_PAUSE, Queue};
+pub use queue::{BUSY_PAUSE, Kind, Operation, Queue, Waiting};
 
 /// Limit on the memory that a core's executor uses for reads of values: buffers, answers and waiting reads.
 pub const CORE_MEMORY_BYTES: usize = 20 << 20;
@@ -122,9 +121,11 @@ thread_local! {
 }
 
 /// Carries out reads (file, offset, bytes), many at a time, and blocks meanwhile. Calls `each` once for each read, in any
-/// order, until it breaks. Works without io_uring too, one read after the other.
+/// order, until it breaks. Without a ring, one read follows the other.
 pub fn read_all(reads: &[(&OpenFile, u64, usize)], each: &mut Each<'_>) {
-    let ring = || IDLE_RING.take().or_else(|| Ring::new(THREAD_READS_MAX).ok());
+    let ring = || {
+        IDLE_RING.take().or_else(|| Queue::for_reads(THREAD_READS_MAX, Waiting::Allowed).map(Ring::new).ok())
+    };
     if let Some(ring) = read_through((reads.len() > 1).then(ring).flatten(), reads, each) {
         IDLE_RING.set(Some(ring));
     }
@@ -193,10 +194,9 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// Creates a ring for `depth` reads.
-    pub fn new(depth: u32) -> io::Result<Ring> {
-        let spare_room_bytes = usize_of(depth) * SPARE_BYTES_PER_READ;
-        Ok(Ring { queue: Queue::new(depth)?, spares: Vec::new(), spare_room_bytes })
+    /// Takes an idle queue.
+    pub fn new(queue: Queue<(Read, usize)>) -> Ring {
+        Ring { spare_room_bytes: queue.room() * SPARE_BYTES_PER_READ, queue, spares: Vec::new() }
     }
 
     /// Adds a read, whose result will come with `token`. There must be room.
@@ -205,7 +205,7 @@ impl Ring {
         self.request(read, token);
     }
 
-    /// Calls `each` with the token and the result of every read that has ended. Makes no system call.
+    /// Calls `each` with the token and the result of every read that has ended.
     pub fn reap(&mut self, mut each: impl FnMut(usize, io::Result<&[u8]>)) {
         while let Some(((mut read, token), count)) = self.queue.pop() {
             let Some(result) = read.advance(count) else {
@@ -222,12 +222,12 @@ impl Ring {
 
     /// Queues the request for the rest of a read.
     fn request(&mut self, mut read: Read, token: usize) {
-        let (at, room, length) = read.rest();
+        let (offset, start, length) = read.rest();
         let length = u32::try_from(length).expect("at most REQUEST_BYTES_MAX");
-        let entry = opcode::Read::new(types::Fd(read.file.as_raw_fd()), room, length).offset(at).build();
-        let entry = if read.is_repeated { entry.flags(squeue::Flags::ASYNC) } else { entry };
+        let kind = if read.is_repeated { Kind::RepeatedRead } else { Kind::Read };
+        let operation = Operation { kind, file: read.file.as_raw_fd(), offset, start, length };
         // SAFETY: the read owns its buffer, which is on the heap, and its file.
-        unsafe { self.queue.push(entry, (read, token)) };
+        unsafe { self.queue.push(&operation, (read, token)) };
     }
 
     /// Returns the buffer that was used last, if its size fits. So the spares follow the size of the values.
@@ -249,8 +249,7 @@ pub struct Read {
     end: usize,
     /// Bytes at the start of the buffer that are read. Aligned, until they include `end`.
     filled: usize,
-    /// True after the first request. That one does not wait for room in the disk's queue, so it may read little or nothing,
-    /// and the same request would do so again. The others go to a thread of the kernel, which waits.
+    /// True after the first request. That one [may read little or nothing](Kind::Read), and the same request would do so again.
     is_repeated: bool,
     retries: u8,
     buffer: Buffer,
@@ -345,6 +344,11 @@ mod tests {
     /// Ends within a block.
     const FILE_BYTES: usize = (5 << 20) + 100;
 
+    /// Returns a ring in io_uring, and one in Linux AIO.
+    fn rings(depth: u32, waiting: Waiting) -> [Ring; 2] {
+        [Queue::on_uring(depth), Queue::on_aio(depth, waiting)].map(|queue| Ring::new(queue.unwrap()))
+    }
+
     /// Returns the contents of a file, and the file opened in both ways.
     fn files() -> (Vec<u8>, [OpenFile; 2]) {
         let pattern: Vec<u8> = (0..=250).collect();
@@ -370,9 +374,9 @@ mod tests {
     #[test]
     fn each_read_returns_its_bytes_once_with_and_without_a_ring() {
         let ((data, files), ranges) = (files(), ranges());
-        for (file, has_ring) in files.iter().flat_map(|file| [(file, true), (file, false)]) {
-            let mut calls = vec![0; ranges.len()];
-            let ring = has_ring.then(|| Ring::new(8).unwrap());
+        let ways = || rings(8, Waiting::Allowed).map(Some).into_iter().chain([None]);
+        for (file, ring) in files.iter().flat_map(|file| ways().map(move |ring| (file, ring))) {
+            let (mut calls, has_ring) = (vec![0; ranges.len()], ring.is_some());
             let ring = read_through(ring, &reads(file), &mut |position, result| {
                 let (offset, bytes) = ranges[position];
                 let expected = data.get(offset..offset + bytes).ok_or(io::ErrorKind::UnexpectedEof);
@@ -426,29 +430,47 @@ mod tests {
     fn an_idle_thread_keeps_no_buffers() {
         let (_, [file, _]) = files();
         let reads = [(&file, 0, 3), (&file, 9000, 3)];
-        let ring = read_through(Ring::new(2).ok(), &reads, &mut |_, _| ControlFlow::Continue(())).unwrap();
+        let [ring, _] = rings(2, Waiting::Allowed);
+        let ring = read_through(Some(ring), &reads, &mut |_, _| ControlFlow::Continue(())).unwrap();
         assert_eq!((ring.spares.len(), ring.spare_room_bytes), (0, 2 * SPARE_BYTES_PER_READ));
     }
 
     #[test]
     fn a_read_outlives_its_file_and_signals_its_end() {
-        let (data, [file, _]) = files();
-        let mut ring = Ring::new(2).unwrap();
-        let mut notifier = File::from(ring.queue.notifier().unwrap());
-        ring.push(&file, 5000, 100, 42);
+        for ring in rings(2, Waiting::Allowed) {
+            let (data, [file, _]) = files();
+            assert_eq!(read_alone(ring, file, 5000).unwrap(), data[5000..5100]);
+        }
+    }
+
+    /// Reads 100 bytes as an executor does, after closing the file.
+    fn read_alone(mut ring: Ring, file: OpenFile, offset: usize) -> io::Result<Vec<u8>> {
+        let (mut notifier, mut reaped) = (File::from(ring.queue.notifier().unwrap()), None);
+        ring.push(&file, u64_of(offset), 100, 42);
         drop(file);
-        ring.queue.submit().unwrap();
-        notifier.read_exact(&mut [0; 8]).unwrap();
-        let mut reaped = Vec::new();
-        ring.reap(|token, result| reaped.push((token, result.unwrap().to_vec())));
-        assert_eq!(reaped, [(42, data[5000..5100].to_vec())]);
+        while reaped.is_none() {
+            assert!(ring.queue.submit().unwrap());
+            notifier.read_exact(&mut [0; 8]).unwrap();
+            ring.reap(|token, result| reaped = Some((token, result.map(<[u8]>::to_vec))));
+        }
+        reaped.filter(|(token, _)| *token == 42 && ring.queue.is_idle()).unwrap().1
+    }
+
+    #[test]
+    fn aio_fails_a_read_for_which_an_executor_would_wait() {
+        let (empty, _writer) = io::pipe().unwrap();
+        let unreadable = File::options().write(true).open("/dev/null").unwrap();
+        for file in [File::from(OwnedFd::from(empty)), unreadable] {
+            let [_, ring] = rings(2, Waiting::Never);
+            assert!(read_alone(ring, OpenFile { file: Arc::new(file), alignment: 1 }, 0).is_err());
+        }
     }
 
     #[test]
     fn dropping_a_ring_waits_for_its_reads() {
         let (mut pipe, mut writer) = io::pipe().unwrap();
         let file = File::from(OwnedFd::from(pipe.try_clone().unwrap()));
-        let mut ring = Ring::new(2).unwrap();
+        let [mut ring, _] = rings(2, Waiting::Never);
         ring.push(&OpenFile { file: Arc::new(file), alignment: 1 }, 0, 3, 0);
         writer.write_all(b"firstrest").unwrap();
         drop((ring, writer));

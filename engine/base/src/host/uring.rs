@@ -1,4 +1,5 @@
-//! Decides whether this process uses io_uring. Without it, executors run on tokio and epoll, and threads do all I/O on files.
+//! Decides whether this process uses io_uring. Without it, executors run on tokio and epoll, read values through Linux AIO, and
+//! have a thread write the log.
 
 use std::fmt;
 use std::io;
@@ -36,7 +37,10 @@ impl From<io::Error> for Obstacle {
                 "raise the limit on locked memory, with `ulimit -l unlimited` or LimitMEMLOCK=infinity in the systemd unit"
             }
             io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported => {
-                "use the seccomp profile of docs/install.md#containers, or set `sysctl kernel.io_uring_disabled=0`"
+                match std::fs::read("/proc/sys/kernel/io_uring_disabled") {
+                    Ok(setting) if setting != b"0\n" => "set `sysctl kernel.io_uring_disabled=0`",
+                    _ => "allow it with the seccomp profile of docs/install.md#containers",
+                }
             }
             _ => "see docs/install.md#requirements",
         };

@@ -7,13 +7,12 @@ use std::os::fd::AsRawFd;
 use std::rc::Rc;
 
 use glommio::io::DmaBuffer;
-use io_uring::{opcode, types};
 use net::transport::readiness::Notifier;
 use net::transport::runtime;
 use wal::disk::Transfer;
 
 use crate::host;
-use crate::host::ring::{BUSY_PAUSE, Queue};
+use crate::host::ring::{BUSY_PAUSE, Kind, Operation, Queue};
 use crate::width::u64_of;
 
 /// The highest `wal.inflight_max`.
@@ -43,7 +42,7 @@ struct Write {
 impl LogRing {
     /// Creates the ring of one of a node's `cores`, and starts the task that reaps it.
     pub fn start(cores: u32) -> io::Result<Rc<LogRing>> {
-        let queue = Queue::new(DEPTH)?;
+        let mut queue = Queue::on_uring(DEPTH)?;
         let notifier = Notifier::watch(queue.notifier()?)?;
         // With a low limit, the buffers could take the locked memory that further rings need.
         let spares = if host::may_register_buffers(cores) { register(&queue) } else { Vec::new() };
@@ -81,18 +80,16 @@ impl LogRing {
         &self,
         file: &impl AsRawFd,
         offset: u64,
-        buffer: Buffer,
+        mut buffer: Buffer,
         part: std::ops::Range<usize>,
     ) -> io::Result<(Buffer, io::Result<usize>)> {
         let length = u32::try_from(part.len()).map_err(io::Error::other)?;
-        let (file, start) = (types::Fd(file.as_raw_fd()), buffer.memory.as_bytes()[part].as_ptr());
-        let entry = match buffer.index {
-            Some(index) => opcode::WriteFixed::new(file, start, length, index).offset(offset).build(),
-            None => opcode::Write::new(file, start, length).offset(offset).build(),
-        };
+        let (file, start) = (file.as_raw_fd(), buffer.memory.as_bytes_mut()[part].as_mut_ptr());
+        let operation =
+            Operation { kind: Kind::Write { buffer_index: buffer.index }, file, offset, start, length };
         let (ended, result) = flume::bounded(1);
         // SAFETY: the write owns its buffer, which is on the heap.
-        unsafe { self.queue.borrow_mut().push(entry, Write { buffer, ended }) };
+        unsafe { self.queue.borrow_mut().push(&operation, Write { buffer, ended }) };
         while !self.queue.borrow_mut().submit()? {
             runtime::sleep(BUSY_PAUSE).await;
         }

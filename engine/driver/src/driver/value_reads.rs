@@ -9,7 +9,7 @@
 //!                      └──▶ reader threads ──▶ answer
 //! ```
 //!
-//! A turn begins by reaping the ring, and ends by submitting to it, with one system call. In between, an eventfd wakes the
+//! A turn begins by reaping the ring, and ends by submitting all new reads at once. In between, an eventfd wakes the
 //! core. Answers are held in memory, so the tasks in progress are limited in number and in bytes. A task that waits has no
 //! buffer, and is refused as busy after half of the request timeout.
 
@@ -21,14 +21,13 @@ use std::time::{Duration, Instant};
 
 use net::protocol::Reply;
 use net::transport::readiness::Notifier;
-use net::transport::runtime;
 use smallvec::SmallVec;
 
 use super::Driver;
 use super::gateway::OVERLOADED;
 use super::reader_threads::{Outcome, ReaderThreads, Weight};
 use crate::core::{Busy, Effect, End, Event, ReadDone, ReadTask};
-use crate::host::ring::{CORE_MEMORY_BYTES, Ring};
+use crate::host::ring::{self, CORE_MEMORY_BYTES, Ring, Waiting};
 use crate::store::Lookup;
 use crate::store::values::{Located, ValueRead};
 use crate::width::usize_of;
@@ -151,8 +150,9 @@ impl ValueReads {
 
     /// Creates the ring, and returns its eventfd.
     fn open_ring(&mut self) -> io::Result<OwnedFd> {
-        let ring = Ring::new(u32::try_from(RING_READS_MAX).expect("a few hundred"))?;
-        self.ring.insert(ring).queue.notifier()
+        let queue =
+            ring::Queue::for_reads(u32::try_from(RING_READS_MAX).expect("a few hundred"), Waiting::Never)?;
+        self.ring.insert(Ring::new(queue)).queue.notifier()
     }
 
     /// Queues a task until the next [`Self::submit`]. Returns its refusal if too many wait. The core's own tasks are
@@ -175,7 +175,7 @@ impl ValueReads {
     /// Starts the waiting tasks for which there is room.
     pub fn submit(&mut self) {
         if let Err(error) = self.feed_ring() {
-            tracing::warn!(%error, "cannot read values through io_uring; the reader threads take over, which is slower");
+            tracing::warn!(%error, "cannot read values asynchronously; the reader threads take over, which is slower");
             self.ring = None;
             let begun = self.in_ring.drain(..).flatten().map(|it| (it.task, it.bytes));
             for (task, bytes) in begun.chain(std::iter::from_fn(|| self.for_ring.pop_if(|_, _| true))) {
@@ -292,15 +292,12 @@ fn push_plain(classes: &mut [Class; 2], mut task: ReadTask, bytes: usize) {
 impl Driver {
     /// Creates the ring, and starts a turn whenever it has completions.
     pub(super) async fn watch_ring(self: Rc<Self>) {
-        if runtime::is_tokio() {
-            return;
-        }
         let opened = self.reads.borrow_mut().open_ring();
         let Ok(mut notifier) = opened.and_then(Notifier::watch).inspect_err(|error| {
             self.reads.borrow_mut().ring = None;
             tracing::warn!(core = self.mesh.core, %error,
-                "cannot create an io_uring for reads of values; the reader threads read them, which is slower; \
-                 check the limits on locked memory and open files");
+                "cannot read values asynchronously; the reader threads read them, which is slower; check the limits on \
+                 locked memory and open files, and `sysctl fs.aio-max-nr`");
         }) else {
             return;
         };
