@@ -34,8 +34,17 @@ fn reader_wakeups(node: &Node) -> u64 {
 
 #[test]
 fn reads_that_miss_the_cache_wake_no_thread() {
+    read_without_threads(alone());
+}
+
+#[test]
+fn reads_from_disk_need_no_thread_without_io_uring() {
+    read_without_threads(Settings { io_uring_error: Some(libc::EPERM), ..alone() });
+}
+
+fn read_without_threads(settings: Settings) {
     const KEYS: u64 = 2000;
-    let (mut cluster, mut data) = start(alone());
+    let (mut cluster, mut data) = start(settings);
     data.put(0..KEYS);
     reopen(&mut cluster);
     // The pointers are in the block cache afterwards.
