@@ -408,7 +408,9 @@ impl Coordinator {
             Refusal::Conflict { why } if why == SEVERAL_SHARDS => self.then = State::Pause,
             // The other members must not wait for a key that stays locked.
             Refusal::Conflict { why } if why == LOCKED && !(self.is_ordered && self.plan.members() > 1) => {
-                self.is_ordered |= !(1..WIDE_ATTEMPTS_MAX).contains(&self.wide_attempts);
+                // Keys that keep changing would fail further wide attempts too, and each takes two commits.
+                self.is_ordered |=
+                    self.plan.is_contended || !(1..WIDE_ATTEMPTS_MAX).contains(&self.wide_attempts);
                 self.then = State::Begin;
             }
             _ => self.refuse(refusal),

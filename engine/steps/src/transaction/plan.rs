@@ -79,6 +79,8 @@ pub struct Plan {
     marks: usize,
     /// True if a command may run for longer than a request usually waits.
     pub is_long: bool,
+    /// True if its keys have changed during each [try without locks](super::Reading).
+    pub(super) is_contended: bool,
     /// True below [`LARGE_REQUESTS`](crate::cluster::level::LARGE_REQUESTS), where the coordinator of a client's retry may need a
     /// reply for each piece of the decision.
     pub has_old_coordinators: bool,
@@ -264,6 +266,7 @@ impl Plan {
             .extend(other.pieces.into_iter().map(|piece| Piece { member: before + piece.member, ..piece }));
         self.members.extend(other.members);
         self.marks += other.marks;
+        self.is_contended &= other.is_contended;
         (self.is_home_fixed, self.home) =
             (self.is_home_fixed, self.home).max((other.is_home_fixed, other.home));
         self

@@ -51,8 +51,9 @@ impl Reading {
     }
 
     pub fn begin(&mut self, shard_of: &dyn Fn(u16) -> u32) -> Progress {
+        self.plan.is_contended = self.tries == TRIES_MAX;
         // A malformed command may have no keys. Only a decision has room for its error.
-        if self.tries == TRIES_MAX || self.plan.has_keyless_command() {
+        if self.plan.is_contended || self.plan.has_keyless_command() {
             return self.lock();
         }
         (self.tries, self.replies) = (self.tries + 1, vec![None; self.plan.piece_count()]);

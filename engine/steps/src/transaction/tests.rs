@@ -441,6 +441,26 @@ fn wide_attempts_wait_only_for_older_wide_ones_and_end_in_order() {
 }
 
 #[test]
+fn reading_whose_keys_keep_changing_makes_one_wide_attempt() {
+    let mut shards = Shards::new();
+    let mut reading = Reading::new(Plan::new(&program("MGET a b c")).unwrap(), ReadConsistency::Linearizable);
+    let mut progress = reading.begin(&shard_of);
+    while let Progress::Send(programs, _) = progress {
+        let results = programs.into_iter().map(|it| shards.apply(it)).collect();
+        shards.say("INCR a");
+        progress = reading.on_results(results, &shard_of);
+    }
+    let Progress::Lock(plan) = progress else { panic!("{progress:?}") };
+    let mut transaction = Coordinator::new(plan, 0);
+    let counts = [(); 2].map(|()| {
+        let count = shards.next(&mut transaction).len();
+        transaction.on_results(vec![Err(Refusal::Conflict { why: LOCKED.to_owned() }); count]);
+        count
+    });
+    assert_eq!(counts, [3, 1]);
+}
+
+#[test]
 fn reading_repeats_after_a_change_and_locks_at_last() {
     for (changes, expected) in [(0, "*2 _ _"), (2, "*2 $1 2 _"), (3, "lock")] {
         let mut shards = Shards::new();
