@@ -142,8 +142,8 @@ impl<R> Queue<R> {
         let slot = self.free_slots.pop().expect("the caller has checked the room");
         self.slots[slot] = Some(request);
         match &mut self.kernel {
-            // SAFETY: the slot keeps the memory until the completion of this entry is popped; see also `drop`.
             Kernel::Uring(uring) => {
+                // SAFETY: the slot keeps the memory until the completion of this entry is popped; see also `drop`.
                 unsafe { uring.submission().push(&entry(operation).user_data(u64_of(slot))) }
                     .expect("an entry for each slot")
             }
