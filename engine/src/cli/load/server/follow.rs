@@ -363,6 +363,10 @@ impl Follower<'_> {
             self.undo().await?;
             return Err(error);
         }
+        // Keys that have expired may still be stored, and the server's commands would see them.
+        for database in scope.databases() {
+            self.target.flush(database).await?;
+        }
         Ok(opened.iter().map(|(.., offset)| Place { offset: offset.unwrap_or(0), database: 0 }).collect())
     }
 
