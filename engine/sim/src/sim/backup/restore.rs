@@ -90,6 +90,7 @@ impl World {
         world.queues =
             self.queues.restore(&source.cut, &world.setup.plan, rng.next(), &mut world.workload.clients);
         world.transactions.inherit(&self.transactions);
+        world.succeed_followers(self);
         meetings::forget_shards();
         Ok(Some(world))
     }

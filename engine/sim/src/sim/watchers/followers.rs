@@ -1,14 +1,18 @@
 //! Followers of a Redis server. Each replays the increments of one counter whose time to live has long ended, and sends earlier
 //! ones again. It must read exactly their number, although another client tries to delete the counter.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use net::keys::{self, Database};
-use net::protocol::{Access, Answer, Op, WriteConsistency};
+use net::protocol::{Access, Answer, Op, ProgramCommand, WriteConsistency};
 use net::resp::Value;
 use net::slot::slot_of;
 
 use super::calls::Caller;
+use crate::machine::command::namespace_range;
 use crate::machine::directive::Space;
+use crate::machine::names::FLUSH;
 use crate::machine::replay::{Position, Replay, closed};
 use crate::sim::oracle::{Verdict, violated};
 use crate::sim::world::World;
@@ -29,6 +33,8 @@ enum Phase {
 #[derive(Debug, Default)]
 pub(super) struct Follower {
     phase: Phase,
+    /// The number of copies in the clusters from which this one was restored.
+    earlier_copies: u64,
     /// The number of increments that it has sent, and whether a request is in progress.
     count: u64,
     is_waiting: bool,
@@ -38,7 +44,30 @@ pub(super) struct Follower {
 
 pub(super) type Followers = [Follower; DATABASES.len()];
 
+fn replayed(mut op: Op, directive: ProgramCommand) -> Op {
+    let Op::Execute { program, .. } = &mut op else { unreachable!("it has commands") };
+    program.commands.insert(0, directive);
+    op
+}
+
+/// True if a key is stored, even if it has expired.
+fn stores(engine: &dyn StorageEngine, space: Space, namespace: u8, key: &[u8]) -> bool {
+    let ((start, end), mut is_found) = (namespace_range(space, namespace), false);
+    let visited = engine.visit_keys(&start, &end, &mut |stored, _| {
+        is_found |= stored.ends_with(key);
+        ControlFlow::Continue(())
+    });
+    visited.is_ok() && is_found
+}
+
 impl World {
+    /// A backup has the holds and positions of the original's followers, so these followers begin new copies.
+    pub(in crate::sim) fn succeed_followers(&mut self, original: &World) {
+        for (follower, earlier) in self.watchers.followers.iter_mut().zip(&original.watchers.followers) {
+            follower.earlier_copies = earlier.earlier_copies + 1;
+        }
+    }
+
     pub(super) fn tick_followers(&mut self) {
         for (number, (namespace, is_one_shard)) in DATABASES.into_iter().enumerate() {
             // Such an application moves and copies keys to this database, which a hold would close.
@@ -63,6 +92,23 @@ impl World {
             let is_closed = |engine: &dyn StorageEngine| {
                 closed::load(engine).is_ok_and(|all| all.contains(&(space, namespace)))
             };
+            let hold_ms = if follower.phase == Phase::New { u32::MAX } else { 0 };
+            let replay = Replay {
+                namespace,
+                epoch: 1,
+                copy: 1 + follower.earlier_copies,
+                hold_ms,
+                ..Replay::default()
+            };
+            // A restored backup may have the counter. A copy begins with a flush, which has no other effect here.
+            if (follower.phase, follower.count) == (Phase::Holding, 0)
+                && (self.oracle.states())
+                    .any(|(slots, engine)| slots.contains(slot) && stores(engine, space, namespace, &key))
+            {
+                let op = replayed(database.op(slot, vec![vec![FLUSH.into()]], access), replay.directive());
+                self.send_read(Caller::Follower(number), database, op);
+                continue;
+            }
             follower.intrudes = follower.phase == Phase::Holding
                 && rng.chance(200_000)
                 && self.oracle.states().any(|(slots, engine)| slots.contains(slot) && is_closed(engine));
@@ -71,8 +117,6 @@ impl World {
                 self.send_read(Caller::Follower(number), database, op);
                 continue;
             }
-            let hold_ms = if follower.phase == Phase::New { u32::MAX } else { 0 };
-            let replay = Replay { namespace, epoch: 1, copy: 1, hold_ms, ..Replay::default() };
             let mut commands: Vec<(Position, Vec<Bytes>)> = Vec::new();
             if follower.phase == Phase::Holding {
                 follower.count += 1;
@@ -83,9 +127,7 @@ impl World {
                 commands.push((Position::default(), vec!["GET".into(), key.clone()]));
             }
             let (positions, commands): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
-            let mut op = database.op(slot, commands, access);
-            let Op::Execute { program, .. } = &mut op else { unreachable!("it has commands") };
-            program.commands.insert(0, replay.at(positions.into_iter()));
+            let op = replayed(database.op(slot, commands, access), replay.at(positions.into_iter()));
             self.send_read(Caller::Follower(number), database, op);
         }
     }
@@ -105,7 +147,9 @@ impl World {
             _ if follower.intrudes => {
                 return violated("the target of a move refuses other writers", format!("{reply:?}"));
             }
-            Phase::Holding if reply != Some(Value::Array(vec![Value::bulk(count.to_string())])) => {
+            Phase::Holding
+                if count > 0 && reply != Some(Value::Array(vec![Value::bulk(count.to_string())])) =>
+            {
                 return violated(
                     "a replayed write takes effect once, and stays",
                     format!("{count}: {reply:?}"),
