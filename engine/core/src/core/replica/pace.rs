@@ -9,7 +9,7 @@ use net::peer::Pace;
 use raft::mutation::Mutation;
 use raft::{Index, Nanos, NodeId};
 
-use super::backlog::{Backlog, COMMAND_WORK};
+use super::backlog::{Backlog, COMMAND_WORK, NOMINAL};
 use super::catch_up::{Brake, Return};
 use super::{Credit, Members, Raft, Replica};
 use crate::cluster::replica_id;
@@ -29,7 +29,7 @@ const REPORT_STAYS: Nanos = Nanos::from_millis(1_000);
 const LOG_LAG_MAX: Nanos = Nanos::from_millis(500);
 /// Time between two reports of a follower that keeps up.
 const SPEED_PAUSE: Nanos = Nanos::from_millis(500);
-/// A new leader has no reports yet. In each of its first ticks, it proposes only what it applies in this time.
+/// A new leader has no reports of a majority yet. In each of its first ticks, it proposes only what it applies in this time.
 const FIRST_TICKS: u32 = 3;
 const FIRST_BACKLOG: Nanos = Nanos::from_millis(25);
 /// However quiet a shard was, it may use 1/N of an apply thread during a catch-up.
@@ -65,6 +65,7 @@ impl Pacing {
             pace.work_us = pace.work_us.saturating_add(self.reports.swap_remove(known).1.work_us);
         }
         self.reports.push((node, pace, now.saturating_add(REPORT_STAYS)));
+        self.limit_first_credit();
     }
 
     /// Counts the work of a proposal.
@@ -149,6 +150,7 @@ impl Pacing {
         now: Nanos,
         tick: Nanos,
     ) {
+        self.first_ticks = self.first_ticks.saturating_sub(1);
         self.committed_bytes -= self.committed_bytes * tick.0.min(BACKLOG_MAX.0 / 2) / BACKLOG_MAX.0;
         self.reports.retain(|(.., expiry)| now < *expiry && raft.is_leader());
         self.find_lagging(raft.peers().map(|peer| (peer.node, peer.match_index)), raft.committed(), now);
@@ -171,9 +173,19 @@ impl Pacing {
     }
 
     fn pace_first_ticks(&mut self, backlog: &Backlog) {
-        if let Some(left) = self.first_ticks.checked_sub(1) {
-            self.first_ticks = left;
+        if self.first_ticks > 0 {
             self.credit.get_or_insert(Credit::new(backlog.work_within(FIRST_BACKLOG)));
+            self.limit_first_credit();
+        }
+    }
+
+    /// A new leader may be far faster than its followers, and gets all the writes that have waited at the former one. So until
+    /// it knows a majority, any follower with a backlog limits it.
+    fn limit_first_credit(&mut self) {
+        let Some(credit) = self.credit.as_mut().filter(|_| self.first_ticks > 0) else { return };
+        for (_, pace, _) in self.reports.iter().filter(|(_, pace, _)| pace.backlog_ms > 0) {
+            let bearable = BACKLOG_MAX.0 * NOMINAL / u64::from(pace.slowness.max(1));
+            *credit = credit.renewed(i64::MIN..=bearable.cast_signed(), 0);
         }
     }
 
@@ -292,6 +304,16 @@ mod tests {
         assert_eq!(credit([100, 60_000], &[]), Some(1_500_000));
         assert_eq!(credit([60_000, 200], &[]), Some(1_000_000));
         assert_eq!(credit([u32::MAX, u32::MAX], &[]), Some(500_000));
+    }
+
+    #[test]
+    fn first_report_of_a_backlog_limits_a_far_faster_new_leader() {
+        let (mut pacing, slowness) = (Pacing::default(), 200 * u32::try_from(NOMINAL).unwrap());
+        pacing.begin(&Backlog::default());
+        for (backlog_ms, credit) in [(0, FIRST_BACKLOG.0), (150, BACKLOG_MAX.0 / 200)] {
+            pacing.on_report(2, Pace { backlog_ms, slowness, ..Pace::default() }, Nanos::ZERO);
+            assert_eq!(pacing.credit.map(Credit::left), Some(credit));
+        }
     }
 
     #[test]

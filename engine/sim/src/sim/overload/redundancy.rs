@@ -28,6 +28,10 @@ impl World {
         self.set_data_bytes(0);
         self.crash_under_load(node);
         self.wipe(node);
+        // The new machine is either as slow as the others, or far faster.
+        if overload.cost.is_multiple_of(2) {
+            self.nodes[node].cores.iter_mut().for_each(|slot| slot.cost = overload.cost);
+        }
         self.start_node(node)?;
         let (deadline, shards) = (self.now + REBUILD_MAX, self.setup.plan.shards);
         while !(0..=shards).all(|shard| self.replica_on(node, shard).is_some_and(|it| it.members.is_voter()))

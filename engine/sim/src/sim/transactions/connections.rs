@@ -315,12 +315,12 @@ impl World {
                 self.transactions.connections.open.insert(id, connection);
                 Ok(())
             }
-            Progress::Lock(_) => {
+            Progress::Lock(plan) => {
                 let ((program, _), node) =
                     (connection.reading.take().expect("it reads"), connection.place.node);
                 connection.results = vec![None];
                 self.transactions.connections.open.insert(id, connection);
-                self.begin_run(vec![(program, Member::Connection(id))], node)
+                self.run_plan(plan, vec![(program, Member::Connection(id))], node)
             }
             Progress::Done(result) => {
                 self.counts.reads_across += u64::from(result.is_ok());

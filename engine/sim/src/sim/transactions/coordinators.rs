@@ -89,7 +89,16 @@ impl World {
     /// Lets a node run some transactions as one.
     pub(super) fn begin_run(&mut self, members: Vec<(Program, Member)>, node: usize) -> Verdict {
         let plans = members.iter().map(|(program, _)| Plan::new(program).expect("jobs are valid"));
-        let mut plan = plans.reduce(Plan::joined).expect("it has a member");
+        let plan = plans.reduce(Plan::joined).expect("it has a member");
+        self.run_plan(plan, members, node)
+    }
+
+    pub(super) fn run_plan(
+        &mut self,
+        mut plan: Plan,
+        members: Vec<(Program, Member)>,
+        node: usize,
+    ) -> Verdict {
         plan.prefer_home(|_| self.transactions.rng.chance(200_000));
         let coordinator = Coordinator::new(plan, self.transactions.fences.get(&node).copied().unwrap_or(0));
         let run = Run::new(self.place(node, 0), coordinator, self.now + REQUEST_TIMEOUT);
