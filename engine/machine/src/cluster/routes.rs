@@ -7,7 +7,10 @@
 //! ```
 //!
 //! The direct probe lies between two that succeed, so a node that stops, starts or stalls meanwhile does not look like a
-//! broken link. While a relay is in use, rounds are repeated. The link is used again when it has worked for a
+//! broken link. A starting node answers, opens its data in silence, and answers again. So one that was down gets a second
+//! direct probe.
+//!
+//! While a relay is in use, rounds are repeated. The link is used again when it has worked for a
 //! while, and that time doubles with each failure, so a link that flaps interrupts the service rarely. If no relay answers,
 //! one direct probe is enough.
 //!
@@ -114,6 +117,8 @@ struct Route {
     quiet_ticks: u64,
     /// True if a connection was lost since the last round began.
     has_lost: bool,
+    /// True if no relay has reached the node in some round since its last frame.
+    was_down: bool,
     step: Option<Step>,
     /// The earliest tick of the next round.
     round_at: u64,
@@ -148,7 +153,11 @@ impl Routes {
 
     /// Notes that a frame of a node has arrived.
     pub fn on_heard(&mut self, node: u64) {
-        self.routes.entry(node).and_modify(|route| route.quiet_ticks = 0);
+        self.routes.entry(node).and_modify(|route| {
+            route.quiet_ticks = 0;
+            // The round that is under way may have begun before the node served.
+            route.was_down &= route.step.is_some();
+        });
     }
 
     /// Notes that a connection to a node has ended, or could not be made.
@@ -210,6 +219,7 @@ impl Routes {
         let found = working.first().copied().flatten();
         let (step, way) = match route.step.take()? {
             Step::Relays => {
+                route.was_down |= found.is_none();
                 let relay = found.or(route.relay)?;
                 route.relay = route.relay.and(Some(relay));
                 (Step::Direct { relay: found }, None)
@@ -225,6 +235,10 @@ impl Routes {
             Step::Direct { relay } => {
                 route.good_probes = 0;
                 route.relay.is_none().then_some((Step::Confirm, relay))?
+            }
+            Step::Confirm if found.is_some() && route.was_down => {
+                route.was_down = false;
+                (Step::Direct { relay: found }, None)
             }
             Step::Confirm => {
                 (route.relay, route.quiet_ticks) = (Some(found?), 0);

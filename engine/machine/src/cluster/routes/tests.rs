@@ -158,6 +158,29 @@ fn node_that_stops_during_a_round_gets_no_relay() {
 }
 
 #[test]
+fn node_that_pauses_within_its_start_gets_no_relay() {
+    let mut node = Node::among(3, &[(1, 2), (2, 3)]);
+    assert_eq!(node.run(3), (false, None));
+    let probe = |way| Probe { node: 2, ways: vec![way] };
+    let begun = (0..ROUND_TICKS).find_map(|_| {
+        node.routes.on_heard(3);
+        node.routes.tick(&[2, 3], 100).pop()
+    });
+    assert_eq!(begun, Some(probe(Some(3))));
+    assert_eq!(node.routes.on_probed(2, &[Some(3)]), Some(probe(None)));
+    assert_eq!(node.routes.on_probed(2, &[]), Some(probe(Some(3))));
+    node.routes.on_heard(2);
+    assert_eq!(node.routes.on_probed(2, &[Some(3)]), Some(probe(None)));
+    assert_eq!(node.routes.on_probed(2, &[None]), None);
+    assert_eq!(node.routes.links()[0].relay, None);
+
+    // A link that breaks later needs only one direct probe.
+    node.routes.on_heard(2);
+    (node.cuts, node.probes) = (vec![(1, 2)], 0);
+    assert_eq!((node.run(1), node.probes), ((true, Some(3)), 3));
+}
+
+#[test]
 fn only_links_between_running_nodes_are_broken() {
     let status = |node, reachable, relay| json!({"links": [Link { node, reachable, relay }]});
     let broken = |one: Value, other: Value| broken_links(&[(1, &one), (2, &other)].into());
