@@ -112,14 +112,15 @@ fn only_node_regroups_or_says_why_not() {
             cluster.start_until_led();
             wait_for_cores(cluster, &[expected]);
             assert_kept(cluster.endpoints(), written.clone());
+            cluster.node(1).metric("ringkv_disk_reserve_bytes").unwrap()
         };
-        restart(&mut cluster, "4", 4);
+        let reserve = restart(&mut cluster, "4", 4);
         let note = cluster.node(1).data_dir().join("core-3/note");
         fs::write(&note, "of an operator").unwrap();
-        restart(&mut cluster, "2", 4);
+        assert_eq!(restart(&mut cluster, "2", 4), reserve);
         assert_eq!(cluster.node(1).says("keeps its 4 core(s) instead of 2"), 1);
         fs::remove_file(note).unwrap();
-        restart(&mut cluster, "2", 2);
+        assert!(restart(&mut cluster, "2", 2) < reserve, "the reserve of the disk follows the cores");
         // The map of a client may be older than the change.
         assert_eq!(Wire::connect(cluster.node(1).binary, Some(3)).unwrap().1.core, 1);
         cluster.node(1).set_cores("\"auto\"");

@@ -222,7 +222,7 @@ pub fn serve(mut config: Config, join: Vec<String>) -> Result<(), ServeError> {
     host::cores::follow(&mut config);
     let waits = Waits::watch().map_err(|error| start_failed("a thread", &error))?;
     let step = waits.begin(format!("the data directory {}", config.node.data_dir.display()), waits::DISK);
-    let (config, data, space) = claim(config)?;
+    let (config, data, mut space) = claim(config)?;
     drop(step);
     let guard = Arc::new(Guard::new(config.security.protection()));
     credentials::watch(&config, guard.clone()).map_err(|error| start_failed("a thread", &error))?;
@@ -231,7 +231,7 @@ pub fn serve(mut config: Config, join: Vec<String>) -> Result<(), ServeError> {
     drop(step);
     notify::notify(notify::READY);
     let refusing = ports::refuse_clients(&config, &listeners, &ports)?;
-    let config = regroup::follow(config, &data, &listeners)?;
+    let config = regroup::follow(config, &data, &mut space, &listeners)?;
     let meshes = Mesh::all(config.cores());
     let (state, cores) = (meshes[0].node.clone(), meshes[0].all_cores());
     state.set_connections_max(config.limits.connections_max);
@@ -285,12 +285,15 @@ pub fn serve(mut config: Config, join: Vec<String>) -> Result<(), ServeError> {
 fn claim(config: Config) -> Result<(Arc<Config>, Arc<DataDir>, Space), ServeError> {
     let data = DataDir::claim(&config)?;
     // The node may have to keep its number of cores.
-    let larger = config.with_cores(config.cores().max(data.cores()));
-    host::uring::choose(&larger);
+    host::uring::choose(&config.with_cores(config.cores().max(data.cores())));
     host::examine::warn_of_limits(&config);
     // Before anything is opened: that may need the disk space reserved for it.
-    let space = Space::watch(&larger).map_err(|error| start_failed("watching the disk", &error))?;
+    let space = watch_disk(&config.with_cores(data.cores()))?;
     Ok((Arc::new(config), Arc::new(data), space))
+}
+
+fn watch_disk(config: &Config) -> Result<Space, ServeError> {
+    Space::watch(config).map_err(|error| start_failed("watching the disk", &error))
 }
 
 /// Refuses to serve in a cluster with a feature level that this node does not support.

@@ -148,7 +148,8 @@ struct Seen {
 }
 
 impl Space {
-    /// Measures once, frees space for the start if necessary, then starts a thread that keeps measuring.
+    /// Measures once, frees space for the start if necessary, then starts a thread that keeps measuring until the result
+    /// and its clones are dropped.
     pub fn watch(config: &Config) -> io::Result<Space> {
         let space = Space::default();
         let data = config.node.data_dir.clone();
@@ -171,6 +172,9 @@ impl Space {
         background::spawn("space".to_owned(), move || {
             loop {
                 std::thread::sleep(watch.pause());
+                if Arc::strong_count(&watch.space.seen) == 1 {
+                    break;
+                }
                 watch.look();
             }
         })?;

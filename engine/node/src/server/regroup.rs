@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Instant;
 
 use futures_lite::future::block_on;
 use wal::disk::blocking::BlockingDisk;
@@ -11,7 +10,7 @@ use wal::{Wal, WalConfig};
 
 use super::open::flush_as;
 use super::recover::logs::Log;
-use super::{ServeError, wal_config};
+use super::{ServeError, wal_config, watch_disk};
 use crate::config::{Config, WalIo};
 use crate::data_dir::identity::DataDir;
 use crate::data_dir::log_owner::{self, Owner, Verdict};
@@ -21,21 +20,23 @@ use crate::data_dir::runs;
 use crate::data_dir::start_plan::Found;
 use crate::driver::Listeners;
 use crate::host::descriptors::{self, Share};
-use crate::host::{background, files, space};
-use crate::width::usize_of;
+use crate::host::space::{self, Space};
+use crate::host::{background, files};
+use crate::width::{u64_of, usize_of};
 
 /// Number of logs that are read or written at the same time.
 const THREADS: usize = 8;
 /// Each write of a new log waits for a sync, so it is larger than those of a running node.
 const WRITE_BYTES: usize = 4 << 20;
 
-/// Returns the configuration with the number of cores that the directory has afterwards.
+/// Returns the configuration with the number of cores that the directory has afterwards. The reserve of `space` follows it.
 pub(super) fn follow(
     mut config: Arc<Config>,
     data: &DataDir,
+    space: &mut Space,
     listeners: &Listeners,
 ) -> Result<Arc<Config>, ServeError> {
-    let (from, to, begun) = (data.cores(), config.cores(), Instant::now());
+    let (from, to) = (data.cores(), config.cores());
     if from == to {
         return Ok(config);
     }
@@ -44,14 +45,14 @@ pub(super) fn follow(
     let outcome = if to > from && Share::of_config(&config, descriptors::limit()).is_short {
         Err("the limit on open files is too low; raise nofile (LimitNOFILE in the systemd unit)".to_owned())
     } else {
-        prepare(&config, data).map_err(|obstacle| obstacle.to_string())
+        prepare(&config, data, space).map_err(|obstacle| obstacle.to_string())
     };
     if outcome.is_ok() {
         swap::commit(&config.node.data_dir).map_err(|source| ServeError::Begin { core: 0, source })?;
     }
     data.resume_regrouping()?;
     match outcome {
-        Ok(()) => tracing::info!(from, to, seconds = begun.elapsed().as_secs_f64(), "regrouped the replicas"),
+        Ok(()) => *space = watch_disk(&config)?,
         Err(why) => tracing::warn!("the node keeps its {from} core(s) instead of {to}, because {why}"),
     }
     Arc::make_mut(&mut config).set_cores(data.cores());
@@ -59,7 +60,7 @@ pub(super) fn follow(
 }
 
 /// Writes the new logs.
-fn prepare(config: &Config, data: &DataDir) -> Result<(), Obstacle> {
+fn prepare(config: &Config, data: &DataDir, space: &Space) -> Result<(), Obstacle> {
     let dir = &config.node.data_dir;
     regroup::check_node(data.stage(), data.map().map_err(|_| Obstacle::Damage)?.map(|map| map.level))?;
     // The files that show a copy stay only in the remaining logs, so the first log must show it too.
@@ -74,13 +75,22 @@ fn prepare(config: &Config, data: &DataDir) -> Result<(), Obstacle> {
         former.iter().flat_map(|it| it.wal.streams().map(|stream| it.wal.stream_bytes(stream))).sum();
     let disk = files::space(dir)?;
     // The other half of the reserve is a file.
-    let needed = bytes
+    let to_copy = bytes
         + 2 * u64::from(config.cores()) * config.wal.segment_bytes
         + space::reserve_bytes(config, disk.total) / 2;
-    if needed > disk.free {
-        return Err(Obstacle::Space((needed - disk.free).div_ceil(1 << 20)));
+    let to_serve = growth_bytes(config, data.cores(), disk.total);
+    match to_copy.saturating_sub(disk.free).max(to_serve.saturating_sub(space.room_bytes())) {
+        0 => each_core(config.cores(), |core| write(config, data, core, &former)).map(drop),
+        lacking => Err(Obstacle::Space(lacking.div_ceil(1 << 20))),
     }
-    each_core(config.cores(), |core| write(config, data, core, &former)).map(drop)
+}
+
+/// Returns the room that writes lose on a disk of `total` bytes, if the node had `former` cores: each further one has a log with
+/// spare segments, and raises the reserve.
+fn growth_bytes(config: &Config, former: u32, total: u64) -> u64 {
+    let [before, after] = [&config.with_cores(former), config].map(|it| space::reserve_bytes(it, total));
+    let of_a_log = u64_of(config.wal.pool_min + 1) * config.wal.segment_bytes;
+    after.saturating_sub(before) + u64::from(config.cores().saturating_sub(former)) * of_a_log
 }
 
 fn each_core<T: Send>(

@@ -15,7 +15,9 @@ impl DataDir {
         let note = |cores| {
             privacy::close(&self.path, cores);
             let change = |it: &mut Identity| (it.cores, it.logs) = (cores, Some((0..cores).collect()));
-            self.change(change).map_err(std::io::Error::other)
+            self.change(change).map_err(std::io::Error::other)?;
+            tracing::info!(cores, "regrouped the replicas");
+            Ok(())
         };
         space::wait_for_room("regrouping the replicas", || swap::resume(&self.path, note))
             .map_err(io("regroup the replicas in", &self.path))

@@ -105,12 +105,15 @@ pub fn resume(dir: &Path, note: impl Fn(u32) -> io::Result<()>) -> io::Result<()
 
 /// Leaves so many `cores`, each with its replicas and a log directory without segments.
 fn move_replicas(dir: &Path, cores: u32) -> io::Result<()> {
-    (0..cores).try_for_each(|core| files::ensure_dir(&listing::core(dir, core).join(WAL)))?;
-    let all = listing::cores(dir)?;
-    for (number, core) in &all {
+    // This comes first, because the next steps need disk space.
+    for (_, core) in listing::cores(dir)? {
         for name in files::names(&core.join(WAL))?.iter().filter(|name| log_owner::is_segment(name)) {
             files::remove_file(&core.join(WAL).join(name))?;
         }
+    }
+    (0..cores).try_for_each(|core| files::ensure_dir(&listing::core(dir, core).join(WAL)))?;
+    let all = listing::cores(dir)?;
+    for (number, core) in &all {
         for (shard, generation) in listing::replicas(core)? {
             let (name, to) = (replica_id::folder(shard, generation), core_of(shard, cores));
             if to != *number {
