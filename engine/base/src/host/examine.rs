@@ -188,11 +188,9 @@ fn secret_file(path: &Path) -> Option<Finding> {
 fn io_uring(config: &Config) -> Finding {
     match Obstacle::find(config) {
         None => Finding::good("io_uring", "available"),
-        Some(Obstacle { cause, remedy }) => Finding::advice(
-            "io_uring",
-            format!("{cause}; a node uses epoll, which takes more CPU time"),
-            remedy,
-        ),
+        Some(Obstacle { cause, remedy }) => {
+            Finding::advice("io_uring", format!("{cause}; a node uses epoll instead"), remedy)
+        }
     }
 }
 

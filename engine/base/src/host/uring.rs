@@ -50,11 +50,7 @@ impl From<io::Error> for Obstacle {
 
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "runs without io_uring ({}), which takes more CPU time; to use it, {}",
-            self.cause, self.remedy
-        )
+        write!(f, "runs without io_uring ({}); to use it, {}", self.cause, self.remedy)
     }
 }
 

@@ -27,7 +27,7 @@ const HELD_ARGUMENT_BYTES: usize = 48;
 
 /// The error of a script that uses a key of another slot.
 pub const OUTSIDE: &str = "ERR Script attempted to access keys that do not hash to the same slot, and had no effect; pass \
-                       all keys as KEYS with a common {hash tag}, or use the one-shard port (listen.resp_one_shard)";
+                       all keys as KEYS with a common {hash tag}, or use the Redis port (listen.resp_one_shard)";
 /// Follows that error, with the slot of the command's first key.
 pub const SLOT_MARK: &str = ". The key has the slot ";
 /// What `INFO` returns in a script. Libraries look only for the version and the role.
@@ -258,7 +258,7 @@ impl Host<'_> {
         };
         if self.space.fixed_slot(namespace).is_some_and(|slot| slot != self.slot) {
             return Value::error(
-                "ERR a script on the one-shard port can use only the database of its connection",
+                "ERR a script on the Redis port can use only the database of its connection",
             );
         }
         self.namespace = namespace;

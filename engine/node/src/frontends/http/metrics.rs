@@ -331,7 +331,7 @@ pub fn render(
     let (node, version, commit) = (facts.node, env!("CARGO_PKG_VERSION"), crate::host::commit());
     text.family("info", "gauge", "The node, its version and its commit.");
     text.sample("info", format_args!("node=\"{node}\",version=\"{version}\",commit=\"{commit}\""), 1);
-    let help = "1 if the node uses io_uring; 0 if it uses epoll, which takes more CPU time.";
+    let help = "1 if the node uses io_uring; 0 if it uses epoll.";
     text.single("io_uring", "gauge", help, u64::from(crate::host::uring::obstacle().is_none()));
     let help = "Client connections of the node, over all protocols.";
     text.single("connections", "gauge", help, facts.connections);

@@ -96,7 +96,7 @@ impl Session {
     /// Names the port on which a command may use any keys.
     pub(super) fn one_shard_advice(&self) -> String {
         let number = self.one_shard_port.map(|port| format!(" {port}")).unwrap_or_default();
-        format!("the one-shard port{number} (listen.resp_one_shard), which has its own databases")
+        format!("the Redis port{number} (listen.resp_one_shard), which has its own databases")
     }
 
     /// True for commands that a shard executes as part of a program.

@@ -36,7 +36,7 @@ const DELAY: Duration = Duration::from_secs(1);
 const REPEAT: Duration = Duration::from_secs(3);
 
 const OTHER_PORT: &str =
-    "ERR SENTINEL works on the plain port (listen.resp) and the one-shard port (listen.resp_one_shard)";
+    "ERR SENTINEL works on the plain port (listen.resp) and the Redis port (listen.resp_one_shard)";
 const HELP: &[&str] = &[
     "GET-MASTER-ADDR-BY-NAME <master-name>",
     "    Return the address of this node, if it is ready.",
@@ -49,7 +49,7 @@ const HELP: &[&str] = &[
     "REPLICAS <master-name>",
     "    Return an empty list: every node is a master.",
     "SENTINELS <master-name>",
-    "    List the other nodes; none on the one-shard port.",
+    "    List the other nodes; none on the Redis port.",
 ];
 
 /// A host and a port, as clients reach them.
