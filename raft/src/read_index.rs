@@ -60,8 +60,8 @@ impl PendingReads {
     }
 
     /// Takes the next read that arrived at or before `tick`.
-    pub(crate) fn pop_older(&mut self, tick: u64) -> Option<ReadOrigin> {
-        self.pop_front_if(|read| read.tick <= tick).map(|read| read.origin)
+    pub(crate) fn pop_older(&mut self, tick: u64) -> Option<PendingRead> {
+        self.pop_front_if(|read| read.tick <= tick)
     }
 
     fn pop_front_if(&mut self, condition: impl Fn(&PendingRead) -> bool) -> Option<PendingRead> {

@@ -98,7 +98,8 @@ fn a_commit_past_the_log_needs_a_leader_that_a_quorum_follows() {
 }
 
 fn group() -> Cluster {
-    let configs = (1..=3).map(|id| Config::new(NodeId(id))).collect();
+    // Each question of a node in doubt causes a heartbeat, and that another question, until so many wait.
+    let configs = (1..=3).map(|id| Config { pending_reads_max: 64, ..Config::new(NodeId(id)) }).collect();
     let voters = (1..=3).map(NodeId).collect();
     let mut cluster = Cluster::new(configs, ConfState { voters, ..ConfState::default() }, BTreeMap::new(), 1);
     cluster.campaign(NodeId(1));
@@ -291,4 +292,25 @@ fn a_refusal_that_was_long_under_way_is_no_loss() {
     step(&mut node, 2, 1, rejected(last.0, (0, 0)));
     let peer = node.peers().find(|peer| peer.node == NodeId(2)).unwrap();
     assert_eq!(peer.match_index, last);
+}
+
+#[test]
+fn doubt_ends_under_a_leader_that_needs_this_node_to_commit() {
+    let (one, two, three) = (NodeId(1), NodeId(2), NodeId(3));
+    let mut cluster = group();
+    // Node 2 can vote, but waits for a snapshot that never comes.
+    cluster.auto_snapshots = false;
+    cluster.isolate(two);
+    write(&mut cluster, 5);
+    cluster.compact(one, Index(u64::MAX));
+    [one, two].into_iter().for_each(|id| cluster.crash(id, 0, false));
+    cluster.node_mut(three).doubt_log();
+    cluster.cut.clear();
+    [one, two].into_iter().for_each(|id| cluster.start(id));
+    cluster.campaign(one);
+    cluster.tick_all(5);
+    assert_eq!((cluster.leader(), cluster.node(three).is_in_doubt()), (Some(one), true));
+    cluster.tick_all(30);
+    assert!(!cluster.node(three).is_in_doubt());
+    assert_eq!(cluster.node(three).committed(), cluster.node(one).last_index());
 }

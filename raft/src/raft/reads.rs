@@ -151,12 +151,17 @@ impl<S: LogStorage> Raft<S> {
 
     pub(super) fn drop_reads_from(&mut self, tick: u64, tell_followers: bool) {
         while let State::Leader(leader) = &mut self.state
-            && let Some(origin) = leader.reads.pop_older(tick)
+            && let Some(read) = leader.reads.pop_older(tick)
         {
-            match origin {
+            match read.origin {
                 ReadOrigin::Local { context } => self.output.reads_dropped.push(context),
                 ReadOrigin::Remote { node, context } if tell_followers => {
-                    self.send(node, MessageBody::ReadIndexResponse { context, index: None });
+                    // The first entry of this term follows all that earlier leaders have committed. A node in doubt waits for
+                    // such a bound, and the group may need that node to commit anything.
+                    let bound = leader.first_of_term.max(self.log.committed());
+                    let is_confirmed = leader.quorum_round(self.config.id, &self.membership) >= read.round;
+                    let index = (is_confirmed && self.log.flushed() >= bound).then_some(bound);
+                    self.send(node, MessageBody::ReadIndexResponse { context, index });
                 }
                 ReadOrigin::Remote { .. } => {}
             }
