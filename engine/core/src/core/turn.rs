@@ -274,6 +274,9 @@ impl Core {
             self.cluster.shard_reports.due |= soft_state.role == Role::Leader;
             tracing::info!(shard, role = ?soft_state.role, term = soft_state.term.0, leader, "the Raft role of this replica changed");
             self.counters.leader_changes += u64::from(soft_state.role == Role::Leader);
+        } else if self.shards.leader(shard).is_none() && self.shards.replica(shard).raft.leader().is_some() {
+            // Within one turn, the replica has lost its leader and heard it again. A report in between has found none.
+            self.cluster.follow_group(shard, &mut local!(self));
         }
         let replica = self.shards.replica_mut(shard);
         self.fetches.add(replica, &ready.fetches, &mut self.effects);

@@ -257,11 +257,9 @@ impl Core {
     pub(crate) fn obstacle(&self, shard: u32) -> Option<Cause> {
         let replica = self.shards.get(shard).filter(|it| it.raft.is_leader() && it.slots.is_some())?;
         // The writes that wait for scripts are not in the backlog yet.
-        let obstacle = self
-            .backlogs
-            .obstacle(replica)
-            .or((self.scripts.held(shard) >= replica.pacing.scripts_max(&replica.apply.backlog))
-                .then_some(Cause::Apply));
+        let obstacle = self.backlogs.obstacle(replica).or((self.scripts.held(shard)
+            >= replica.pacing.scripts_max(&replica.apply.backlog, replica.load))
+        .then_some(Cause::Apply));
         obstacle.filter(|_| self.shutdown.is_none())
     }
 

@@ -9,7 +9,7 @@ use net::peer::Pace;
 use raft::mutation::Mutation;
 use raft::{Index, Nanos, NodeId};
 
-use super::backlog::{Backlog, COMMAND_WORK, NOMINAL};
+use super::backlog::{Backlog, COMMAND_WORK, Load, NOMINAL};
 use super::catch_up::{Brake, Return};
 use super::{Credit, Members, Raft, Replica};
 use crate::cluster::replica_id;
@@ -190,11 +190,13 @@ impl Pacing {
     }
 
     /// Returns the number of scripts that may run together, and of writes that may wait for them. Their entries are
-    /// proposed whatever the backlog is by then, and each script has at least a watch and a write.
-    pub(crate) fn scripts_max(&self, backlog: &Backlog) -> usize {
+    /// proposed whatever the backlog is by then, so they get less room beside the present `load`. Each script has at least a
+    /// watch and a write.
+    pub(crate) fn scripts_max(&self, backlog: &Backlog, load: Load) -> usize {
         let credits = self.credit.into_iter().chain(self.brake.credit);
         let credit = credits.map(Credit::left).min().unwrap_or(u64::MAX);
-        usize_of(backlog.work_within(BACKLOG_MIN).min(credit) / (2 * COMMAND_WORK)).max(1)
+        let room = Nanos(BACKLOG_MIN.0.saturating_sub(load.backlog).max(BACKLOG_MIN.0 / 4));
+        usize_of(backlog.work_within(room).min(credit) / (2 * COMMAND_WORK)).max(1)
     }
 
     /// True if a follower has a backlog and is much slower than this leader. It would pass the leadership back.

@@ -166,7 +166,8 @@ impl Core {
             }
             let would_start =
                 !latch.is_busy() && latch.batch.is_empty() && latch.queue.iter().any(|job| job.may_write);
-            let jobs_max = self.shards.get(*shard).map_or(1, |it| it.pacing.scripts_max(&it.apply.backlog));
+            let jobs_max =
+                self.shards.get(*shard).map_or(1, |it| it.pacing.scripts_max(&it.apply.backlog, it.load));
             let is_new = |job: &Job| self.now.since(job.at) < ROUND_WAIT_MAX;
             let waits = would_start && gathers && latch.queue.front().is_some_and(is_new);
             if would_start && let Some(cause) = self.obstacle(*shard) {
