@@ -267,13 +267,12 @@ fn a_store_recovers_from_a_full_disk_while_flushes_are_requested() {
 fn node_keeps_its_cores_if_more_would_fill_its_disk() {
     let mut cluster = Cluster::prepare(Settings { nodes: 1, ..settings() });
     let Some(disks) = mount(&[cluster.node(1).data_dir()], 320 * MIB) else { return };
-    cluster.start_until_led();
-    writes_are_taken(&cluster, 0, Duration::from_secs(20));
+    cluster = Cluster::start_prepared(cluster);
     cluster.kill_all();
     // The first segments of so many logs fit, but not their spare ones.
     cluster.node(1).set_cores(22);
     cluster.start_until_led();
     assert_eq!(cluster.node(1).says("keeps its 1 core(s) instead of 22, because the new logs need"), 1);
-    writes_are_taken(&cluster, 100, Duration::from_secs(20));
+    writes_are_taken(&cluster, 0, Duration::from_secs(20));
     drop((cluster, disks));
 }
