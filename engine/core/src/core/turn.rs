@@ -275,7 +275,7 @@ impl Core {
             tracing::info!(shard, role = ?soft_state.role, term = soft_state.term.0, leader, "the Raft role of this replica changed");
             self.counters.leader_changes += u64::from(soft_state.role == Role::Leader);
         } else if self.shards.leader(shard).is_none() && self.shards.replica(shard).raft.leader().is_some() {
-            // Within one turn, the replica has lost its leader and heard it again. A report in between has found none.
+            // Within one turn, the replica has lost its leader and heard it again. A report in between has cleared the core's leader.
             self.cluster.follow_group(shard, &mut local!(self));
         }
         let replica = self.shards.replica_mut(shard);

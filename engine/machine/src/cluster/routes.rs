@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The direct probe lies between two that succeed, so a node that stops, starts or stalls meanwhile does not look like a
-//! broken link. A starting node answers, opens its data in silence, and answers again. So one that was down gets a second
-//! direct probe.
+//! broken link. A starting node answers probes, stops answering while it opens its data, and then answers again. So a node
+//! that was down gets a second direct probe.
 //!
 //! While a relay is in use, rounds are repeated. The link is used again when it has worked for a
 //! while, and that time doubles with each failure, so a link that flaps interrupts the service rarely. If no relay answers,

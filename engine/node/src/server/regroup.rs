@@ -29,7 +29,7 @@ const THREADS: usize = 8;
 /// Each write of a new log waits for a sync, so it is larger than those of a running node.
 const WRITE_BYTES: usize = 4 << 20;
 
-/// Returns the configuration with the number of cores that the directory has afterwards. The reserve of `space` follows it.
+/// Returns the configuration with the number of cores that the directory has afterwards. `space` gets the reserve for that number.
 pub(super) fn follow(
     mut config: Arc<Config>,
     data: &DataDir,
@@ -85,8 +85,8 @@ fn prepare(config: &Config, data: &DataDir, space: &Space) -> Result<(), Obstacl
     }
 }
 
-/// Returns the room that writes lose on a disk of `total` bytes, if the node had `former` cores: each further one has a log with
-/// spare segments, and raises the reserve.
+/// Returns the disk space that the node needs beyond that of its `former` cores, on a disk of `total` bytes. Each further core
+/// has a log with spare segments, and raises the reserve.
 fn growth_bytes(config: &Config, former: u32, total: u64) -> u64 {
     let [before, after] = [&config.with_cores(former), config].map(|it| space::reserve_bytes(it, total));
     let of_a_log = u64_of(config.wal.pool_min + 1) * config.wal.segment_bytes;

@@ -179,8 +179,8 @@ impl Pacing {
         }
     }
 
-    /// A new leader may be far faster than its followers, and gets all the writes that have waited at the former one. So until
-    /// it knows a majority, any follower with a backlog limits it.
+    /// A new leader may be far faster than its followers, and gets all the writes that have waited at the former leader. So in
+    /// the first ticks, any follower with a backlog limits the credit.
     fn limit_first_credit(&mut self) {
         let Some(credit) = self.credit.as_mut().filter(|_| self.first_ticks > 0) else { return };
         for (_, pace, _) in self.reports.iter().filter(|(_, pace, _)| pace.backlog_ms > 0) {
@@ -190,8 +190,8 @@ impl Pacing {
     }
 
     /// Returns the number of scripts that may run together, and of writes that may wait for them. Their entries are
-    /// proposed whatever the backlog is by then, so they get less room beside the present `load`. Each script has at least a
-    /// watch and a write.
+    /// proposed whatever the backlog is by then, so the number falls as `load` grows. Each script has at least a watch and
+    /// a write.
     pub(crate) fn scripts_max(&self, backlog: &Backlog, load: Load) -> usize {
         let credits = self.credit.into_iter().chain(self.brake.credit);
         let credit = credits.map(Credit::left).min().unwrap_or(u64::MAX);

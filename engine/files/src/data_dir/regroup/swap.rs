@@ -105,7 +105,7 @@ pub fn resume(dir: &Path, note: impl Fn(u32) -> io::Result<()>) -> io::Result<()
 
 /// Leaves so many `cores`, each with its replicas and a log directory without segments.
 fn move_replicas(dir: &Path, cores: u32) -> io::Result<()> {
-    // This comes first, because the next steps need disk space.
+    // The former segments are deleted first, because the next steps need disk space.
     for (_, core) in listing::cores(dir)? {
         for name in files::names(&core.join(WAL))?.iter().filter(|name| log_owner::is_segment(name)) {
             files::remove_file(&core.join(WAL).join(name))?;
