@@ -47,6 +47,15 @@ impl PendingReads {
         self.queue.push_back(read);
     }
 
+    /// True if the newest read of a follower has this number.
+    pub(crate) fn ends_with(&self, from: NodeId, context: u64) -> bool {
+        let newest = self.queue.iter().rev().find_map(|read| match read.origin {
+            ReadOrigin::Remote { node, context } if node == from => Some(context),
+            _ => None,
+        });
+        newest == Some(context)
+    }
+
     /// Takes the next read confirmed by `round`, with its index. `committed` is the commit index, if an entry of this
     /// term is committed.
     pub(crate) fn pop_confirmed(

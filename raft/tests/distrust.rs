@@ -98,8 +98,7 @@ fn a_commit_past_the_log_needs_a_leader_that_a_quorum_follows() {
 }
 
 fn group() -> Cluster {
-    // A node in doubt answers each heartbeat with a read, which causes another heartbeat, until this many reads wait.
-    let configs = (1..=3).map(|id| Config { pending_reads_max: 64, ..Config::new(NodeId(id)) }).collect();
+    let configs = (1..=3).map(|id| Config::new(NodeId(id))).collect();
     let voters = (1..=3).map(NodeId).collect();
     let mut cluster = Cluster::new(configs, ConfState { voters, ..ConfState::default() }, BTreeMap::new(), 1);
     cluster.campaign(NodeId(1));

@@ -108,6 +108,10 @@ impl<S: LogStorage> Raft<S> {
     }
 
     pub(super) fn on_read_index(&mut self, from: NodeId, context: u64) {
+        // A node in doubt repeats its read for each heartbeat, and each new read causes a heartbeat.
+        if matches!(&self.state, State::Leader(leader) if leader.reads.ends_with(from, context)) {
+            return;
+        }
         match self.start_read(ReadOrigin::Remote { node: from, context }) {
             Ok(Some(index)) => {
                 self.send(from, MessageBody::ReadIndexResponse { context, index: Some(index) })
