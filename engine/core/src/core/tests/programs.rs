@@ -127,6 +127,29 @@ fn writes_in_progress_are_answered_after_a_leadership_transfer() {
 }
 
 #[test]
+fn a_follower_gathers_the_programs_of_a_lone_client_only_during_a_steady_stream() {
+    let mut cluster = Cluster::new();
+    let (leader, shard) = (cluster.leader_of("n"), shard_of("n"));
+    let mut lag_after = |writes, pause_ms| {
+        let pause = |cluster: &mut Cluster| {
+            cluster.now = cluster.now.saturating_add(Nanos::from_millis(pause_ms));
+            cluster.settle();
+        };
+        for _ in 0..writes {
+            pause(&mut cluster);
+            replies(cluster.do_at_leader("n", execute("n", WRITE, &[&["INCR", "n"]])));
+        }
+        pause(&mut cluster);
+        let status = cluster.node(leader % 3 + 1).shard(shard).expect("a replica");
+        status.committed - status.applied
+    };
+    assert_eq!(lag_after(5, 1), 0, "a short stream");
+    assert!(lag_after(25, 1) > 1);
+    assert_eq!(lag_after(0, 5), 0, "a pause ends the stream");
+    assert_eq!(lag_after(10, 6), 0, "slow writes");
+}
+
+#[test]
 fn a_follower_gathers_programs_only_briefly_while_another_commit_is_due() {
     for commits in [true, false] {
         let mut cluster = Cluster::new();

@@ -14,6 +14,10 @@ use crate::machine::{Bare, MachineEntry};
 
 /// More entries would leave the CPU's cache again before they are applied.
 const PREFETCHED_ENTRIES: usize = 32;
+/// A pause of this length ends a stream of commits.
+const STREAM_PAUSE: Nanos = Nanos::from_millis(5);
+/// A stream is steady after this time. The commits of a shorter one are applied at once.
+const STREAM_TIME_MIN: Nanos = Nanos::from_millis(20);
 
 /// Committed entries that wait for the apply lane.
 #[derive(Debug, Default)]
@@ -41,9 +45,17 @@ pub struct ApplyQueue {
     pub(super) puts: Option<usize>,
     /// True if the last batch may have had more than puts.
     has_commands: bool,
+    /// The times of the first and the last commit of the latest stream.
+    stream: (Nanos, Nanos),
 }
 
 impl ApplyQueue {
+    /// True if another commit is likely, although the client may not have sent its write yet.
+    pub(crate) fn has_steady_stream(&self, now: Nanos) -> bool {
+        let (first, last) = self.stream;
+        now.since(last) < STREAM_PAUSE && last.since(first) >= STREAM_TIME_MIN
+    }
+
     /// True if nothing is being applied: all committed entries are, or the queue is parked.
     pub fn is_drained(&self) -> bool {
         (self.entries.is_empty() || self.is_parked) && !self.is_busy
@@ -137,6 +149,7 @@ impl ApplyQueue {
             self.entries.extend(entries.into_iter().filter(|_| !self.meets_unknown));
             return 0;
         }
+        self.stream = (if now.since(self.stream.1) < STREAM_PAUSE { self.stream.0 } else { now }, now);
         if self.entries.is_empty() {
             (self.since, self.puts) = (now, Some(0));
         }
