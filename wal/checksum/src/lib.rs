@@ -4,6 +4,7 @@
 //! as if the data had been read, so readers verify them as usual. They also reveal data that changed in memory meanwhile.
 
 mod crc;
+mod portable;
 #[cfg(target_arch = "x86_64")]
 mod wide;
 
@@ -25,7 +26,7 @@ impl Checksum {
     /// Computes the checksum of `data`. Returns [`Checksum::UNKNOWN`] if deriving would be slower than reading.
     #[must_use]
     pub fn of(data: &[u8]) -> Checksum {
-        if data.len() < BYTES_MIN || !can_shift() { Checksum::UNKNOWN } else { Checksum(crc(data)) }
+        if data.len() < BYTES_MIN { Checksum::UNKNOWN } else { Checksum(crc(data)) }
     }
 
     /// False for [`Checksum::UNKNOWN`].
@@ -45,14 +46,14 @@ impl Checksum {
             // SAFETY: the CPU has both features.
             return unsafe { shift(crc, data.len()) } ^ self.0;
         }
-        crc32c::crc32c_combine(crc, self.0, data.len())
+        portable::shift(crc, data.len()) ^ self.0
     }
 
     /// Returns the CRC32C of `data[start..]`. `data` must be the data of this checksum. Reads only the shorter part.
     #[must_use]
     pub fn of_suffix(self, data: &[u8], start: usize) -> u32 {
         let (prefix, suffix) = data.split_at(start);
-        if !self.is_known() || !can_shift() || prefix.len() >= suffix.len() {
+        if !self.is_known() || prefix.len() >= suffix.len() {
             return crc32c::crc32c(suffix);
         }
         // The checksum of the whole is that of the suffix plus the shifted one of the prefix, and adding is subtracting.
@@ -77,11 +78,6 @@ fn can_shift() -> bool {
         unsafe { std::arch::x86_64::__cpuid(1).ecx }
     });
     *FEATURES & PCLMULQDQ_AND_SSE42 == PCLMULQDQ_AND_SSE42
-}
-
-#[cfg(not(target_arch = "x86_64"))]
-fn can_shift() -> bool {
-    false
 }
 
 /// Multiplies `crc` by x^(8 · `bytes`), modulo the polynomial of CRC32C, by repeated squaring. `crc32c::crc32c_combine`

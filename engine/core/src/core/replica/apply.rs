@@ -316,10 +316,12 @@ pub fn machine_entry(entry: Entry, want_outcome: bool) -> MachineEntry {
 }
 
 impl ApplyQueue {
-    /// True on a follower whose next entry is a program, while the shard has no messages for subscribers.
+    /// True on a follower whose next entry is a program, while another commit is on its way and the shard has no messages
+    /// for subscribers.
     fn may_delay_program(&self, raft: &Raft, now: Nanos) -> bool {
         let ApplyQueue { entries, published_at, .. } = self;
         !raft.is_leader()
+            && raft.last_index() > raft.committed()
             && published_at.is_none_or(|at| now.since(at) >= PUBLISHED_PAUSE)
             && entries.front().is_some_and(|entry| decode(&entry.data).is_ok_and(|it| it.program.is_some()))
     }

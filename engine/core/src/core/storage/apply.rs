@@ -10,7 +10,7 @@ use crate::core::cluster::ClusterState;
 use crate::core::cluster::levels;
 use crate::core::local::{Local, local};
 use crate::core::overload::pace::Backlogs;
-use crate::core::replica::{LargeValues, Replica};
+use crate::core::replica::LargeValues;
 use crate::core::shards::Shards;
 use crate::core::{Applied, ApplyBatch, Core, CoreConfig, Effect, Engine, Event, Stages};
 
@@ -91,15 +91,10 @@ impl Lane {
         batches
     }
 
-    /// True if there is room, and another commit is likely. Otherwise entries are applied at once. A leader does not count on a
-    /// stream, because the next request of a lone client may need the state.
-    fn may_gather(&self, shards: &Shards, config: &CoreConfig, now: Nanos) -> bool {
-        let expects_commit = |it: &Replica| {
-            it.raft.last_index() > it.raft.committed()
-                || (it.apply.has_steady_stream(now) && !it.raft.is_leader())
-        };
+    /// True if there is room, and an uncommitted entry makes another turn likely. Otherwise entries are applied at once.
+    fn may_gather(&self, shards: &Shards, config: &CoreConfig) -> bool {
         self.queued_bytes < GATHERED_BYTES_MAX.min(config.inflight_bytes_max / GATHERED_PART)
-            && shards.hosted().any(expects_commit)
+            && shards.hosted().any(|replica| replica.raft.last_index() > replica.raft.committed())
     }
 
     #[cfg(feature = "sim")]
@@ -146,8 +141,7 @@ impl Core {
                 true => LargeValues::Copied,
                 false => LargeValues::InLog,
             };
-            let may_gather =
-                self.shutdown.is_none() && self.lane.may_gather(&self.shards, &self.config, self.now);
+            let may_gather = self.shutdown.is_none() && self.lane.may_gather(&self.shards, &self.config);
             let mut batches = self.lane.collect_batches(
                 (large, may_gather),
                 &self.backlogs,
