@@ -316,24 +316,31 @@ pub fn machine_entry(entry: Entry, want_outcome: bool) -> MachineEntry {
 }
 
 impl ApplyQueue {
-    /// True on a follower whose next entry is a program, while another commit is on its way and the shard has no messages
-    /// for subscribers.
+    /// True on a follower whose next entry is a program, while the shard has no messages for subscribers.
     fn may_delay_program(&self, raft: &Raft, now: Nanos) -> bool {
         let ApplyQueue { entries, published_at, .. } = self;
         !raft.is_leader()
-            && raft.last_index() > raft.committed()
             && published_at.is_none_or(|at| now.since(at) >= PUBLISHED_PAUSE)
             && entries.front().is_some_and(|entry| decode(&entry.data).is_ok_and(|it| it.program.is_some()))
     }
 }
 
 impl Replica {
+    pub(crate) fn has_uncommitted(&self) -> bool {
+        self.raft.last_index() > self.raft.committed()
+    }
+
     /// True if the replica may wait for more puts or programs, because no request waits for its state. A task stores each
     /// of its sessions once, and a session's record costs as much as a small put. A task with few programs spends most of
     /// its time on waking the apply thread and on filling the CPU's caches.
-    pub(crate) fn gathers(&self, now: Nanos) -> bool {
+    pub(crate) fn gathers(&self, core_has_uncommitted: bool, now: Nanos) -> bool {
         let ApplyQueue { ref entries, since, read_at, puts, .. } = self.apply;
-        puts.unwrap_or(entries.len()) < GATHER_WRITES_MAX
+        // Puts wait for a commit of any replica. A leader does not count on a stream: its client may read next.
+        let expects_commit = self.has_uncommitted()
+            || (puts.is_some() && core_has_uncommitted)
+            || (!self.raft.is_leader() && self.apply.has_steady_stream(now));
+        expects_commit
+            && puts.unwrap_or(entries.len()) < GATHER_WRITES_MAX
             && now.since(since) < GATHER_TIME_MAX
             && read_at.is_none_or(|at| now.since(at) >= READ_PAUSE)
             && self.reads.is_empty()

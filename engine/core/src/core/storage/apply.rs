@@ -10,7 +10,7 @@ use crate::core::cluster::ClusterState;
 use crate::core::cluster::levels;
 use crate::core::local::{Local, local};
 use crate::core::overload::pace::Backlogs;
-use crate::core::replica::LargeValues;
+use crate::core::replica::{LargeValues, Replica};
 use crate::core::shards::Shards;
 use crate::core::{Applied, ApplyBatch, Core, CoreConfig, Effect, Engine, Event, Stages};
 
@@ -64,9 +64,10 @@ impl Lane {
         let mut bytes = 0;
         let shards = local.shards.numbers();
         let first = self.next_shard;
+        let has_uncommitted = may_gather && local.shards.hosted().any(Replica::has_uncommitted);
         for shard in (first..shards.end).chain(0..first) {
             let Some(replica) = local.shards.get_mut(shard) else { continue };
-            if !replica.apply.is_ready() || (may_gather && replica.gathers(local.now)) {
+            if !replica.apply.is_ready() || (may_gather && replica.gathers(has_uncommitted, local.now)) {
                 continue;
             }
             if bytes >= TASK_BYTES_MAX {
@@ -91,10 +92,9 @@ impl Lane {
         batches
     }
 
-    /// True if there is room, and an uncommitted entry makes another turn likely. Otherwise entries are applied at once.
-    fn may_gather(&self, shards: &Shards, config: &CoreConfig) -> bool {
+    /// True if there is room for gathered entries. Otherwise they are applied at once.
+    fn may_gather(&self, config: &CoreConfig) -> bool {
         self.queued_bytes < GATHERED_BYTES_MAX.min(config.inflight_bytes_max / GATHERED_PART)
-            && shards.hosted().any(|replica| replica.raft.last_index() > replica.raft.committed())
     }
 
     #[cfg(feature = "sim")]
@@ -141,7 +141,7 @@ impl Core {
                 true => LargeValues::Copied,
                 false => LargeValues::InLog,
             };
-            let may_gather = self.shutdown.is_none() && self.lane.may_gather(&self.shards, &self.config);
+            let may_gather = self.shutdown.is_none() && self.lane.may_gather(&self.config);
             let mut batches = self.lane.collect_batches(
                 (large, may_gather),
                 &self.backlogs,

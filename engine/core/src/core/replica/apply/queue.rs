@@ -16,7 +16,7 @@ use crate::machine::{Bare, MachineEntry};
 const PREFETCHED_ENTRIES: usize = 32;
 /// A pause of this length ends a stream of commits.
 const STREAM_PAUSE: Nanos = Nanos::from_millis(5);
-/// A stream is steady after this time. The commits of a shorter one are applied at once.
+/// A stream is steady after this time, so a short burst of writes does not wait.
 const STREAM_TIME_MIN: Nanos = Nanos::from_millis(20);
 
 /// Committed entries that wait for the apply lane.
