@@ -41,12 +41,19 @@ impl Checksum {
         if !self.is_known() {
             return append(crc, data);
         }
+        Checksum::combine(crc, self.0, data.len())
+    }
+
+    /// Returns the CRC32C of two pieces of data, from their own and the length of the second piece.
+    #[inline]
+    #[must_use]
+    pub fn combine(first: u32, second: u32, second_bytes: usize) -> u32 {
         #[cfg(target_arch = "x86_64")]
         if can_shift() {
             // SAFETY: the CPU has both features.
-            return unsafe { shift(crc, data.len()) } ^ self.0;
+            return unsafe { shift(first, second_bytes) } ^ second;
         }
-        portable::shift(crc, data.len()) ^ self.0
+        portable::shift(first, second_bytes) ^ second
     }
 
     /// Returns the CRC32C of `data[start..]`. `data` must be the data of this checksum. Reads only the shorter part.

@@ -240,31 +240,9 @@ fn in_file(file: FileId, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("its part in {}: {error}", file.name()))
 }
 
-/// Returns the CRC32C of some bytes, given as theirs, followed by those of `next`. `crc32c::crc32c_combine` takes longer
-/// than reading a value from the disk.
+/// Returns the CRC32C of some bytes, given as theirs, followed by those of `next`.
 fn append(crc32c: u32, next: &Extent) -> u32 {
-    /// x^(8 · 2^n), which shifts a checksum by 2^n bytes. The highest bit of a number is the coefficient of x^0.
-    const POWERS: [u32; 32] = {
-        let (mut powers, mut bit) = ([1 << 23; 32], 1);
-        while bit < 32 {
-            powers[bit] = multiply(powers[bit - 1], powers[bit - 1]);
-            bit += 1;
-        }
-        powers
-    };
-    let bits = (0..32).filter(|bit| next.bytes >> bit & 1 == 1);
-    bits.fold(crc32c, |shifted, bit| multiply(shifted, POWERS[bit])) ^ next.crc32c
-}
-
-/// Multiplies two polynomials modulo that of CRC32C.
-const fn multiply(mut left: u32, mut right: u32) -> u32 {
-    const POLYNOMIAL: u32 = 0x82F6_3B78;
-    let mut product = 0;
-    while left != 0 {
-        product ^= right * (left >> 31);
-        (left, right) = (left << 1, (right >> 1) ^ (POLYNOMIAL * (right & 1)));
-    }
-    product
+    wal::Checksum::combine(crc32c, next.crc32c, usize_of(next.bytes))
 }
 
 #[cfg(test)]
